@@ -269,7 +269,7 @@ impl Link {
                 }
             }
             let mut bytes = 0;
-            for outgoing in waiting.take() {
+            while let Some(outgoing) = waiting.take() {
                 bytes += outgoing.bytes;
                 batch.extend(self.sent.register(outgoing));
                 if bytes >= BATCH_BYTES {
@@ -422,7 +422,7 @@ pub(super) async fn connect(node: &Node, address: &str) -> Result<Connection, Un
     let connecting = async {
         match connect_plainly(&dial, address).await? {
             Some(connection) => Ok(connection),
-            // A kvd that knows no other links; or it says there why it wants none.
+            // A kvd that knows no other links; or one that speaks TLS here, and says so there.
             None => {
                 let connection = connect_by_grpc(&dial, address).await?;
                 tracing::info!(
@@ -452,8 +452,9 @@ async fn connect_plainly(dial: &Dial, address: &str) -> Result<Option<Connection
             let (requests, replies) = (Sending::Plain(writer), Receiving::Plain(reader));
             Ok(Some(Connection { requests, replies }))
         }
+        Ok(Ok(false)) => Ok(None),
         Ok(Err(Ended::Refused(why))) => Err(refused(&proto::error::status(&why))),
-        Ok(Ok(false) | Err(Ended::Lost(_))) => Ok(None),
+        Ok(Err(Ended::Lost(error))) => Err(plain(&proto::tls::words(&error)).into()),
         Err(_) => Err(format!("did not answer within {} ms", CONNECT_TIMEOUT.as_millis()).into()),
     }
 }

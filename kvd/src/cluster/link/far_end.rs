@@ -170,7 +170,7 @@ impl Calls {
 
 async fn send_away(stranger: Failure, replies: &mut Sending<LinkReply>) {
     tracing::warn!(why = stranger.why, "a link is refused: the sender is no node of this cluster");
-    replies.refuse(&stranger).await;
+    let _ = tokio::time::timeout(SILENT_AFTER, replies.refuse(&stranger)).await; // it may be gone
 }
 
 /// An answer and the room it takes until it is sent.
@@ -204,7 +204,9 @@ async fn send_answers(
             let Ok(cluster) = node.cluster() else { return };
             let stamp = Some(node.stamp(&cluster, from));
             let reply = LinkReply { stamp, answers: std::mem::take(&mut batch) };
-            if !replies.send(reply).await {
+            // One that takes nothing is gone, too.
+            let sent = tokio::time::timeout(SILENT_AFTER, replies.send(reply)).await;
+            if sent != Ok(true) {
                 return;
             }
         }

@@ -1,5 +1,5 @@
 //! The messages of a link, as they travel. Each goes behind its length, on a connection that carries nothing else.
-//! To and from a kvd that does not know this they go by gRPC: the same messages, for a sixth more processor time.
+//! To and from a kvd that does not know this they go by gRPC: the same messages, for more processor time.
 
 use crate::door::LINK_GREETING;
 use crate::errors::{self, Failure};
@@ -136,7 +136,7 @@ impl Reader {
                 _ => {}
             }
             if !self.more(LINK_GREETING.len()).await? {
-                return Ok(false);
+                return Err(io::Error::from(io::ErrorKind::ConnectionReset).into());
             }
         }
     }

@@ -5,7 +5,7 @@
 use crate::clock;
 use crate::door::trace::Trace;
 use proto::v1::{self, Answer, Call, ErrorCode, ErrorDetail, Outcome, answer, call};
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
@@ -114,7 +114,7 @@ pub struct Queue {
 #[derive(Debug)]
 pub struct Waiting {
     calls: mpsc::Receiver<Outgoing>,
-    taken: Vec<Outgoing>,
+    taken: VecDeque<Outgoing>,
 }
 
 /// Where the answer to a call comes.
@@ -126,7 +126,7 @@ impl Queue {
         let bounds = lane.bounds();
         let (calls, waiting) = mpsc::channel(bounds.calls);
         let room = Arc::new(Semaphore::new(bounds.kib));
-        (Self { bounds, calls, room }, Waiting { calls: waiting, taken: Vec::new() })
+        (Self { bounds, calls, room }, Waiting { calls: waiting, taken: VecDeque::new() })
     }
 
     /// Has a call of about `bytes` sent, and waits for the answer until `deadline`.
@@ -189,20 +189,21 @@ impl Waiting {
     /// Returns once there is a call to send.
     pub async fn some(&mut self) {
         if self.taken.is_empty() {
-            self.calls.recv_many(&mut self.taken, BATCH_CALLS_MAX).await;
+            self.taken.extend(self.calls.recv().await);
             // Who is just about to ask goes with it: a message costs more than a call.
             tokio::task::yield_now().await;
             while self.taken.len() < BATCH_CALLS_MAX
                 && let Ok(call) = self.calls.try_recv()
             {
-                self.taken.push(call);
+                self.taken.push_back(call);
             }
         }
     }
 
-    /// Takes those that are ready to be sent together, [`BATCH_CALLS_MAX`] at most.
-    pub fn take(&mut self) -> std::vec::Drain<'_, Outgoing> {
-        self.taken.drain(..)
+    /// Takes the next of those that are ready to be sent together, [`BATCH_CALLS_MAX`] at most. Who does not get to send
+    /// it all leaves the rest to the next link.
+    pub fn take(&mut self) -> Option<Outgoing> {
+        self.taken.pop_front()
     }
 
     /// Fails all that wait now: none was sent.
@@ -339,7 +340,7 @@ mod tests {
             let sent = Sent::new(Lane::Bulk, 1);
             for _ in 0..2 {
                 waiting.some().await;
-                for call in waiting.take() {
+                while let Some(call) = waiting.take() {
                     let Call { id, .. } = sent.register(call).unwrap();
                     sent.settle(Answer { id, body: Some(answer::Body::Beat(BeatAnswer {})) });
                 }
@@ -356,7 +357,7 @@ mod tests {
         let before = clock::now();
         let carry = async {
             waiting.some().await;
-            waiting.take().for_each(|call| drop(sent.register(call)));
+            waiting.take().into_iter().for_each(|call| drop(sent.register(call)));
             assert!(sent.look().oldest.is_some());
             std::future::pending::<()>().await
         };
