@@ -401,7 +401,8 @@ async fn serve_metrics(
     http: HttpLayer,
     entrants: Entrants,
 ) -> Result<(), tonic::transport::Error> {
-    let Entrants { nodes, clients, .. } = entrants;
+    let Entrants { nodes, clients, links } = entrants;
+    drop(links); // here they are closed
     let incoming = ReceiverStream::new(nodes).merge(ReceiverStream::new(clients));
     let server = Server::builder()
         .accept_http1(true)

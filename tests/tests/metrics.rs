@@ -2,7 +2,10 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::process::Command;
+use tests::PATIENCE;
 use tests::http::ask;
 use tests::process::{Cluster, free_address, ok, text};
 use tests::sources::{read, root};
@@ -68,6 +71,11 @@ fn requests_are_counted_where_the_client_asked_and_peers_by_name() {
     // There is nothing else.
     assert_eq!(ask(&metrics, ("GET", "/v1/kv/default/a"), &[], b"").status, 404);
     assert_eq!(ask(&metrics, ("GET", "/readyz"), &[], b"").status, 200);
+    // A node that takes it for another's port.
+    let mut lost = TcpStream::connect(&metrics).unwrap();
+    lost.set_read_timeout(Some(PATIENCE)).unwrap();
+    lost.write_all(b"\0kvd link 1\n").unwrap();
+    assert_eq!(lost.read(&mut [0]).unwrap(), 0, "it is closed");
 }
 
 #[test]
