@@ -259,7 +259,7 @@ impl DiskFile for RealFile {
         // A tenth of the processor time. Some file systems do not have it.
         #[cfg(target_os = "linux")]
         match self.fill_directly(len) {
-            Err(error) if error.kind() == io::ErrorKind::InvalidInput => {}
+            Err(error) if !is_full(&error) => {}
             filled => return filled.and_then(|()| self.sync()),
         }
         fill_by_pages(self, len)
