@@ -146,6 +146,7 @@ fn is_its_turn(records: usize, merged: usize) -> bool {
 /// last layer.
 fn wait(store: &Inner, last: &mut Instant, due: Option<Instant>, merged: Option<usize>) -> Wait {
     let merges = merged.is_some();
+    let is_last = lock(&store.jobs).is_none();
     let mut checkpoint = lock(&store.checkpoint);
     let is_due = |compact: bool| compact && due.is_none_or(|due| due <= clock::now());
     let idle = checkpoint.segments.is_none() && checkpoint.asked.is_empty() && !checkpoint.closing;
@@ -163,7 +164,8 @@ fn wait(store: &Inner, last: &mut Instant, due: Option<Instant>, merged: Option<
         return Wait::MergeAll(std::mem::take(&mut checkpoint.asked));
     }
     let comes_first = |layer: &Layer| match merged {
-        Some(merged) if !checkpoint.closing => {
+        // A node that stops leaves runs as they are.
+        Some(merged) if !checkpoint.closing && !is_last => {
             is_its_turn(layer.records.len(), merged) && !store.shards.is_behind()
         }
         _ => true,
@@ -177,7 +179,8 @@ fn wait(store: &Inner, last: &mut Instant, due: Option<Instant>, merged: Option<
     if checkpoint.closing {
         return Wait::Over("the node is shutting down".into());
     }
-    let is_due = is_due(checkpoint.compact);
+    // While a layer waits for its turn nothing else comes between.
+    let is_due = is_due(checkpoint.compact) && !(merges && checkpoint.segments.is_some());
     drop(checkpoint);
     if last.elapsed() > CHECKPOINT_EVERY {
         *last = clock::now();
