@@ -16,7 +16,7 @@ mod tests;
 pub use encoding::DecodeError;
 pub use newest::Rank;
 pub use outline::Outline;
-pub use sum::Part;
+pub use sum::Additions;
 pub(in crate::dynamo) use sum::number;
 
 use crate::dynamo::clock::{Counter, HybridClock};

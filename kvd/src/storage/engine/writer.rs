@@ -11,10 +11,9 @@ use crate::dynamo::clock::HybridClock;
 use crate::dynamo::key::Key;
 use crate::dynamo::merkle::Digest;
 use crate::dynamo::node::{Incarnation, Uid};
-use crate::dynamo::object::{Intent, Minter, Object, Record, WriteRefused};
+use crate::dynamo::object::{Additions, Coordinated, Intent, Minter, Object};
 use crate::dynamo::register::{Ask, Ballot, Register};
-use crate::dynamo::value::Value;
-use crate::dynamo::version::{Actor, Clock};
+use crate::dynamo::version::Actor;
 use crate::storage::error::StoreError;
 use crate::storage::locks::{lock, read, write};
 use crate::storage::recent::Layer;
@@ -43,6 +42,7 @@ pub(super) struct Writer {
     pub(super) store: Weak<Inner>,
     pub(super) log: Log,
     pub(super) clock: HybridClock,
+    pub(super) additions: Additions,
 }
 
 /// A group being made: what goes to the log, its newest states, and who is to be told.
@@ -157,6 +157,7 @@ impl Writer {
                 Job::Merge { objects, makes_whole, synced } => {
                     batch.synced.push(synced);
                     for (key, object) in objects {
+                        self.additions.note(&object);
                         merge(store, batch, &key, &object, makes_whole)?;
                     }
                 }
@@ -271,22 +272,13 @@ impl Writer {
         let local = batch.current(store, &stored_key, without_values)?;
         let is_new = local.is_none();
         let incarnation = *read(&store.incarnation);
-        let adding = match intent.adds {
-            Some(by) => Some(addition(key, local.as_ref(), intent, by, (incarnation, now_ms))?),
-            None => None,
-        };
-        let intent = adding.as_ref().unwrap_or(intent);
-        let minter = Minter { incarnation, clock: &mut self.clock, now_ms, fresh_actor };
-        let done = Object::coordinate(local, intent, minter)?;
+        let done = self.mint(batch, (key, local), intent, incarnation, (now_ms, fresh_actor))?;
         let bytes = Bytes::from(record::encode(&stored_key, &done.object));
         let object_at = bytes.len() - done.object.encoded_len();
         let encoded = bytes.slice(object_at..);
         batch.record(stored_key, bytes, is_new);
-        if let Some(ceiling) = done.ceiling {
-            batch.fact(FACT_CEILING, Bytes::copy_from_slice(&ceiling.0.to_be_bytes()));
-        }
         let (siblings, outranked_by) = (done.object.live(now_ms).len() as u32, done.outranked_by());
-        let sum = adding.and_then(|_| done.object.sum(now_ms).ok());
+        let sum = intent.adds.and_then(|_| done.object.sum(now_ms).ok());
         Ok(Prepared { encoded, siblings, dot: done.dot, outranked_by, sum })
     }
 
@@ -302,22 +294,35 @@ impl Writer {
         (now_ms, fresh_actor): (u64, Actor),
     ) -> Result<Prepared, StoreError> {
         let incarnation = Incarnation(0); // none: the actor is not used again
-        let minter = Minter { incarnation, clock: &mut self.clock, now_ms, fresh_actor };
-        let adding = match intent.adds {
-            Some(by) => Some(addition(key, None, intent, by, (incarnation, now_ms))?),
-            None => None,
-        };
-        let done = Object::coordinate(None, adding.as_ref().unwrap_or(intent), minter)?;
-        if let Some(ceiling) = done.ceiling {
-            batch.fact(FACT_CEILING, Bytes::copy_from_slice(&ceiling.0.to_be_bytes()));
-        }
+        let done = self.mint(batch, (key, None), intent, incarnation, (now_ms, fresh_actor))?;
         let object = done.object.with_mine(None);
         keep_hint(store, batch, (home, key), &object, now_ms)?;
         let siblings = object.live(now_ms).len() as u32;
         // What is kept for a home says nothing of what others have.
         let (encoded, outranked_by) = (object.encode().into(), None);
-        let sum = adding.and_then(|_| object.sum(now_ms).ok());
+        let sum = intent.adds.and_then(|_| object.sum(now_ms).ok());
         Ok(Prepared { encoded, siblings, dot: done.dot, outranked_by, sum })
+    }
+
+    /// Applies a client's write to a copy, under a new dot unless it is a retry.
+    fn mint(
+        &mut self,
+        batch: &mut Batch,
+        (key, local): (&Key, Option<Object>),
+        intent: &Intent,
+        incarnation: Incarnation,
+        (now_ms, fresh_actor): (u64, Actor),
+    ) -> Result<Coordinated, StoreError> {
+        let minter = Minter { incarnation, clock: &mut self.clock, now_ms, fresh_actor };
+        let checksum = |number: &[u8]| record::value_checksum(key.bytes(), Some(number));
+        let done = match intent.adds {
+            Some(by) => self.additions.coordinate(local, (&intent.record, by), checksum, minter)?,
+            None => Object::coordinate(local, intent, minter)?,
+        };
+        if let Some(ceiling) = done.ceiling {
+            batch.fact(FACT_CEILING, Bytes::copy_from_slice(&ceiling.0.to_be_bytes()));
+        }
+        Ok(done)
     }
 
     /// Freezes the recent layer if it is large, or if somebody asks for a checkpoint.
@@ -449,28 +454,6 @@ impl Batch {
         self.log.fact(name, &value);
         self.written.push((Entry::Fact { name: name.to_owned(), value }, 0));
     }
-}
-
-/// The put that an addition comes to at this replica.
-fn addition(
-    key: &Key,
-    local: Option<&Object>,
-    asked: &Intent,
-    by: i64,
-    (incarnation, now_ms): (Incarnation, u64),
-) -> Result<Intent, StoreError> {
-    let mut before = local.into_iter().flat_map(|local| local.siblings().values());
-    if let Some(same) = before.find(|record| record.request == asked.record.request) {
-        // A retry: it finds itself.
-        return Ok(Intent { context: Some(Clock::new()), record: same.clone(), adds: None });
-    }
-    let part = local.map(|local| local.part(incarnation, now_ms)).transpose()?.unwrap_or_default();
-    let number = part.number.checked_add(by).ok_or(WriteRefused::NoNumber)?;
-    let text = Bytes::from(number.to_string());
-    let checksum = record::value_checksum(key.bytes(), Some(&text));
-    let value = Some(Value::Plain(text));
-    let record = Record { value, checksum, ..asked.record.clone() };
-    Ok(Intent { context: Some(part.context), record, adds: None })
 }
 
 fn merge(
