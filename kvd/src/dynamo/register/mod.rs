@@ -10,6 +10,7 @@
 //! |---|---|
 //! | here | what a replica holds, and how it answers |
 //! | `change` | what clients may ask for, and what comes of it |
+//! | `clients` | which requests it remembers |
 //! | `round` | one try to decide, from the proposer's side |
 //!
 //! A register is stored as an [`Object`] of one sibling, whose rank and dot are the ballot under which it was
@@ -18,6 +19,7 @@
 //! is kept where other objects have `mine`: it is this replica's own, and never learned from another.
 
 pub mod change;
+mod clients;
 pub mod round;
 #[cfg(test)]
 mod tests;
@@ -25,12 +27,8 @@ mod tests;
 use crate::dynamo::clock::Counter;
 use crate::dynamo::node::{Incarnation, RequestId};
 use crate::dynamo::object::{Mine, Object, Rank, Record};
-use crate::dynamo::small::SmallMap;
 use crate::dynamo::version::{Actor, Clock, Dot};
-
-/// Clients whose last request a register remembers. A request's id is that of its client, 8 bytes, and a
-/// number that grows. Ids that are all random do as well: then each request is a client's only one.
-pub const CLIENTS_MAX: usize = 64;
+use clients::{CLIENTS_MAX, Clients};
 
 /// Orders all tries to decide about a key. No two have the same.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
@@ -157,7 +155,7 @@ impl Register {
     /// that no write has.
     pub fn name_of(&self, request: RequestId) -> Dot {
         let is_its = self.0.siblings().values().any(|record| record.request == request);
-        let replaced = Dot { actor: parts_of(request).0, counter: Counter::default() };
+        let replaced = Dot { actor: Actor((request.0 >> 64) as u64), counter: Counter::default() };
         self.name().filter(|_| is_its).unwrap_or(replaced)
     }
 
@@ -168,8 +166,7 @@ impl Register {
 
     /// Whether this request was carried out, or a later one of its client.
     pub fn knows(&self, request: RequestId) -> bool {
-        let (client, number) = parts_of(request);
-        self.0.clock().upto().get(&client).is_some_and(|last| number <= *last)
+        clients::know(self.0.clock().upto(), request)
     }
 
     /// Whether clients made requests that it does not know any more.
@@ -189,30 +186,13 @@ impl Register {
 
     /// What a write leaves.
     pub fn written(&self, record: Record, ballot: Ballot) -> Self {
-        let mut clients = self.0.clock().upto().clone();
-        let (client, number) = parts_of(record.request);
-        clients.insert(client, number);
-        while clients.len() > CLIENTS_MAX {
-            // Numbers mostly begin with the time.
-            let others = clients.iter().filter(|(other, _)| **other != client);
-            let oldest = others.min_by_key(|(other, last)| (**last, **other)).map(|(it, _)| *it);
-            clients.remove(&oldest.expect("there are others"));
-        }
+        let clients = clients::after(self.0.clock().upto(), record.request);
         Self::made_of(clients, ballot.dot(), record, ballot)
     }
 
-    fn made_of(
-        clients: SmallMap<Actor, Counter>,
-        name: Dot,
-        record: Record,
-        ballot: Ballot,
-    ) -> Self {
+    fn made_of(clients: Clients, name: Dot, record: Record, ballot: Ballot) -> Self {
         let record = Record { rank: Some(Rank(ballot.time)), ..record };
         let clock = Clock::from_parts(clients, [name, ballot.dot()].into());
         Self(Object::from_parts(clock, [(ballot.dot(), record)]))
     }
-}
-
-fn parts_of(request: RequestId) -> (Actor, Counter) {
-    (Actor((request.0 >> 64) as u64), Counter(request.0 as u64))
 }

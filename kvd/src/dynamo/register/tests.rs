@@ -479,7 +479,7 @@ fn a_retry_finds_itself_however_much_others_have_written() {
     assert_eq!(again.proposed(Ballot { time: 10_000, tag: 2 }).name(), register.name());
     let bytes = Bytes::from(again.object().encode());
     assert_eq!(Object::decode(bytes).as_ref(), Ok(again.object()));
-    // Of too many clients those are forgotten whose numbers are the lowest.
+    // Of too many clients those are forgotten that have not written for longest.
     for client in 10..10 + CLIENTS_MAX as u128 {
         let time = 20_000 + client as u64;
         register = register.written(record(client, time.into()), Ballot { time, tag: 1 });
@@ -508,4 +508,19 @@ fn a_retry_that_others_have_written_after_is_not_told_that_it_saw_theirs() {
     assert!(name.counter < mine.name().unwrap().counter);
     let next = put(3, Condition::Unchanged(Clock::of_dots([name])));
     assert_eq!(apply(&theirs, &next, 5).1, Done::Otherwise);
+}
+
+#[test]
+fn of_requests_with_random_ids_the_last_ones_are_remembered() {
+    let id = |time: u64| {
+        RequestId(u128::from(time).wrapping_mul(0x2360_ed05_1fc6_5da4_4385_df64_9fcc_f645))
+    };
+    let mut register = Register::default();
+    for time in 1..=1000 {
+        let record =
+            Record { value: None, request: id(time), checksum: 0, rank: None, ends_ms: None };
+        register = register.written(record, Ballot { time, tag: 1 });
+    }
+    let known: Vec<u64> = (1..=2000).filter(|time| register.knows(id(*time))).collect();
+    assert_eq!(known, Vec::from_iter(1001 - CLIENTS_MAX as u64..=1000));
 }
