@@ -77,6 +77,14 @@ impl Write {
         }
     }
 
+    fn context(&self) -> Bytes {
+        match self {
+            Self::Put(it) => it.context.clone(),
+            Self::Delete(it) => it.context.clone(),
+            Self::Add(_) => Bytes::new(),
+        }
+    }
+
     /// Names it, if it has no name yet: so it is the same however often it is sent.
     fn settle_id(&mut self) -> Result<RequestId, Failure> {
         let id = match self {
@@ -159,6 +167,18 @@ pub async fn write(
     may_forward: bool,
     started: Instant,
 ) -> Result<WriteReply, Failure> {
+    let request = write.settle_id()?;
+    write_somewhere(node, (&write, request), may_forward, started).await.map_err(|failure| {
+        errors::to_be_repeated(failure, write.context(), request.0.to_be_bytes().to_vec().into())
+    })
+}
+
+async fn write_somewhere(
+    node: &Arc<Node>,
+    (write, request): (&Write, RequestId),
+    may_forward: bool,
+    started: Instant,
+) -> Result<WriteReply, Failure> {
     let until = deadline(started, write.timeout_ms());
     let cluster = node.cluster()?;
     let keyspace = cluster.keyspace(write.keyspace())?.clone();
@@ -166,7 +186,7 @@ pub async fn write(
         return Err(errors::not_linearizable(&keyspace.name));
     }
     let key = Key::new(keyspace.id(), write.key().clone()).map_err(|error| errors::key(&error))?;
-    let request = write.settle_id()?;
+    let mut is_in_doubt = false;
     let mut change = write.change((&cluster, &keyspace), &key, request, until).await?;
     if may_forward && let Some(on) = first_up(node, &cluster, &key) {
         let peer = cluster.peers.get(&on).ok_or_else(errors::layout_stale)?;
@@ -178,14 +198,18 @@ pub async fn write(
             Err(CallError::Refused(detail)) if !may_be_made_elsewhere(&detail) => {
                 return Err(detail);
             }
-            // It may have been made: here it finds itself.
-            Err(error) => change.is_retry |= error.may_have_been_applied(),
+            Err(error) => is_in_doubt = error.may_have_been_applied(),
             Ok(_) => {}
         }
     }
-    let mut turn = turn(node, &key, until).await?;
-    let decided = decide(node, &mut turn, &key, change, Wanted::Majority, (started, until)).await?;
-    reply(&cluster, &key, decided, node)
+    // If it was made there, here it finds itself. If it fails here, it may yet be made there.
+    change.is_retry |= is_in_doubt;
+    let decided = async {
+        let mut turn = turn(node, &key, until).await?;
+        decide(node, &mut turn, &key, change, Wanted::Majority, (started, until)).await
+    };
+    let in_doubt = |failure| if is_in_doubt { errors::in_doubt(failure) } else { failure };
+    reply(&cluster, &key, decided.await.map_err(in_doubt)?, node)
 }
 
 /// Whether what one replica refused another may take.
