@@ -2,9 +2,9 @@
 //! cluster around the code that decides. No strict get may miss what was acknowledged before it,
 //! nothing may be lost, and once all is healed it has to come to an end.
 //!
-//! A run is a seed. `KVD_SIM_RUNS=…` has so many made in all, `KVD_SIM_SEED=…` replays one and says
-//! what happened in it. Most is gained in a release build: `cargo test --release -p kvd --test
-//! transition`.
+//! A run is a seed. `KVD_SIM_RUNS=…` has so many made of strict keyspaces and as many of linearizable
+//! ones, `KVD_SIM_SEED=…` replays one and says what happened in it. Most is gained in a release build:
+//! `cargo test --release -p kvd --test transition`.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod simcluster;
@@ -58,17 +58,18 @@ fn from_environment(name: &str) -> Option<u64> {
 }
 
 /// The seeds to run.
-fn seeds(runs: u64) -> std::ops::Range<u64> {
+fn seeds(setting: Setting) -> std::ops::Range<u64> {
+    let of_its_kind = if setting.agrees { REGISTERS.len() } else { SETTINGS.len() } as u64;
+    let runs = RUNS / SETTINGS.len() as u64;
     match from_environment("KVD_SIM_SEED") {
         Some(seed) => seed..seed + 1,
-        None => 0..from_environment("KVD_SIM_RUNS").map_or(runs, |all| all / SETTINGS.len() as u64),
+        None => 0..from_environment("KVD_SIM_RUNS").map_or(runs, |all| all.div_ceil(of_its_kind)),
     }
 }
 
 fn holds_up(setting: Setting) {
     let first = Arc::new(History::new(first_layout(setting)));
-    let (begun, mut counts, seeds) =
-        (Instant::now(), Counts::default(), seeds(RUNS / SETTINGS.len() as u64));
+    let (begun, mut counts, seeds) = (Instant::now(), Counts::default(), seeds(setting));
     let runs = seeds.end - seeds.start;
     for seed in seeds {
         match run(&first, seed, None, false).0 {
