@@ -36,6 +36,9 @@ const VALUES: HeaderName = HeaderName::from_static("kvd-values");
 /// In a linearizable keyspace grows with each write of a key.
 const REVISION: HeaderName = HeaderName::from_static("kvd-revision");
 
+/// The same write was sent before, and may have been carried out.
+const RETRY: HeaderName = HeaderName::from_static("kvd-retry");
+
 /// How long a value is to be there.
 const TTL: HeaderName = HeaderName::from_static("kvd-ttl");
 
@@ -128,7 +131,7 @@ async fn put(
     let (only_if, context) = condition(&head)?;
     let request = PutRequest {
         only_if: only_if.into(),
-        retry: false,
+        retry: is_retry(&head)?,
         adds: None,
         w: asked.number("w")?,
         strict: asked.flag("strict")?,
@@ -155,7 +158,7 @@ async fn delete(
     let (only_if, context) = condition(&head)?;
     let request = DeleteRequest {
         only_if: only_if.into(),
-        retry: false,
+        retry: is_retry(&head)?,
         w: asked.number("w")?,
         strict: asked.flag("strict")?,
         timeout_ms: asked.timeout_ms()?,
@@ -181,7 +184,7 @@ async fn add(
         errors::argument("add is missing", "it says how much more there is to be: ?add=1")
     })?;
     let (timeout_ms, request_id) = (asked.timeout_ms()?, request_id(&head)?);
-    let request = AddRequest { keyspace, key, by, timeout_ms, request_id, retry: false };
+    let request = AddRequest { keyspace, key, by, timeout_ms, request_id, retry: is_retry(&head)? };
     let reply = followed::add(daemon, head.extensions, request).await?;
     let mut answer = bytes(reply.number.to_string().into(), "text/plain", false);
     add_context(&mut answer, &reply.context);
@@ -350,6 +353,17 @@ fn request_id(head: &Parts) -> Result<Bytes, Failure> {
     id.ok_or_else(|| {
         errors::argument("Kvd-Request-Id is not allowed", "it has to be a UUID, or 32 hex digits")
     })
+}
+
+/// Only the client can tell a new request from one that the key has forgotten.
+fn is_retry(head: &Parts) -> Result<bool, Failure> {
+    let refused = |why| Err(errors::argument("Kvd-Retry is not allowed", why));
+    match head.headers.get(RETRY).map(HeaderValue::as_bytes) {
+        None | Some(b"false") => Ok(false),
+        Some(b"true") if head.headers.contains_key(REQUEST_ID) => Ok(true),
+        Some(b"true") => refused("it needs the Kvd-Request-Id of the first try"),
+        Some(_) => refused("it has to be true or false"),
+    }
 }
 
 /// How long the value is to be there.
