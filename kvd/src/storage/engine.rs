@@ -6,8 +6,10 @@
 //! a second thread brings it into the database while writes go on; then the parts of the log in which
 //! nothing lies any more are used again. A read looks into the recent layer, the frozen one, and the database, in that order.
 
+mod apply;
 mod arcs;
 mod ballots;
+mod batch;
 mod checkpoint;
 mod collecting;
 mod compacting;
