@@ -7,6 +7,10 @@
 //! etcd likewise, in one order for all keys; Redis answers a put once a master has synced it and its replica has
 //! heard of it, and a get by the master alone. The column that holds on a shared machine is the last: processor
 //! time of all servers for an operation, as a ratio to etcd's in the same run.
+//!
+//! Stores take turns of a second, `KVD_BENCH_SECONDS` each: the speed of a shared machine changes within seconds.
+//! kvd is measured twice. Clients at the address of a node are served by the threads of nodes; those "apart", as
+//! on other machines, by threads of their own.
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 mod connection;
@@ -14,17 +18,18 @@ mod servers;
 
 use bytes::Bytes;
 use connection::Connection;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tests::load::way::Way;
 use tests::measure::{cpu_us, machine, number_from_env, quantile_ms};
-use tests::process::{Cluster, Node};
+use tests::process::{Cluster, Node, own_address};
 use tests::{eventually, random_bytes};
 
 const AT_ONCE: usize = 64;
 const VALUE_BYTES: usize = 1024;
 
 const PATIENCE: Duration = Duration::from_secs(5);
+
+const TURN: Duration = Duration::from_secs(1);
 
 /// Keys of each of the clients.
 const KEYS: usize = 100;
@@ -81,10 +86,17 @@ impl Client {
 }
 
 /// What a line of the table is made of.
+#[derive(Default)]
 struct Measured {
-    per_second: f64,
+    took: Duration,
     latencies: Vec<u64>,
-    cpu_us: f64,
+    cpu_us: u64,
+}
+
+impl Measured {
+    fn cpu_us_each(&self) -> f64 {
+        self.cpu_us as f64 / self.latencies.len() as f64
+    }
 }
 
 impl Store {
@@ -95,26 +107,22 @@ impl Store {
         }
     }
 
-    async fn measure(&mut self, is_put: bool, at_once: usize, time: Duration) -> Measured {
+    async fn measure(&mut self, is_put: bool, at_once: usize, sum: &mut Measured) {
         let value = Bytes::from(random_bytes(VALUE_BYTES));
         let used = || self.pids.iter().map(|pid| cpu_us(*pid)).sum::<u64>();
         let (before, started) = (used(), Instant::now());
         let rest = self.clients.split_off(at_once);
         let work =
-            |client: Client| tokio::spawn(client.work(is_put, started + time, value.clone()));
+            |client: Client| tokio::spawn(client.work(is_put, started + TURN, value.clone()));
         let workers: Vec<_> = self.clients.drain(..).map(work).collect();
-        let mut latencies = Vec::new();
         for worker in workers {
             let (client, its) = worker.await.unwrap();
             self.clients.push(client);
-            latencies.extend(its);
+            sum.latencies.extend(its);
         }
         self.clients.extend(rest);
-        latencies.sort_unstable();
-        let count = latencies.len() as f64;
-        let used = self.pids.iter().map(|pid| cpu_us(*pid)).sum::<u64>() - before;
-        let per_second = count / started.elapsed().as_secs_f64();
-        Measured { per_second, latencies, cpu_us: used as f64 / count }
+        sum.cpu_us += used() - before;
+        sum.took += started.elapsed();
     }
 }
 
@@ -139,9 +147,9 @@ async fn kvd(cluster: &Cluster, name: &'static str, by_http: bool) -> Store {
 }
 
 fn main() {
-    let time = Duration::from_secs(number_from_env("KVD_BENCH_SECONDS", 5));
+    let turns = number_from_env("KVD_BENCH_SECONDS", 5);
     println!("{}\n", machine());
-    let cluster = Arc::new(Cluster::start(3));
+    let (cluster, apart) = (Cluster::start(3), Cluster::start_with(3, own_address));
     let (etcd, redis) = (servers::etcd(), servers::redis());
     for (name, servers) in [("etcd", &etcd), ("Redis", &redis)] {
         match servers {
@@ -153,8 +161,12 @@ fn main() {
         eventually("etcd to answer", || std::net::TcpStream::connect(address).ok());
     }
     cluster.block_on(async {
-        let mut stores =
-            vec![kvd(&cluster, "kvd, gRPC", false).await, kvd(&cluster, "kvd, HTTP", true).await];
+        let mut stores = vec![
+            kvd(&cluster, "kvd, gRPC", false).await,
+            kvd(&cluster, "kvd, HTTP", true).await,
+            kvd(&apart, "apart, gRPC", false).await,
+            kvd(&apart, "apart, HTTP", true).await,
+        ];
         if let Some(etcd) = &etcd {
             let mut shared = Vec::new();
             for address in &etcd.addresses {
@@ -175,17 +187,22 @@ fn main() {
             store.fill().await;
         }
         for store in &mut stores {
-            store.measure(true, AT_ONCE, time / 2).await; // what a beginning costs is left out
+            store.measure(true, AT_ONCE, &mut Measured::default()).await; // what a beginning costs is left out
         }
         println!("                        per second    p50 ms    p99 ms   CPU us/op   of etcd's");
         for (is_put, at_once) in [(true, AT_ONCE), (false, AT_ONCE), (true, 1), (false, 1)] {
-            let mut lines = Vec::new();
-            for store in &mut stores {
-                lines.push((store.name, store.measure(is_put, at_once, time).await));
+            let mut lines: Vec<_> = stores.iter().map(|it| (it.name, Measured::default())).collect();
+            for _ in 0..turns {
+                for (store, (_, sum)) in stores.iter_mut().zip(&mut lines) {
+                    store.measure(is_put, at_once, sum).await;
+                }
             }
             let of_etcd = lines.iter().find(|(name, _)| *name == "etcd");
-            let of_etcd = of_etcd.map_or(f64::NAN, |(_, measured)| measured.cpu_us);
-            for (name, Measured { per_second, latencies, cpu_us }) in &lines {
+            let of_etcd = of_etcd.map_or(f64::NAN, |(_, measured)| measured.cpu_us_each());
+            for (name, measured) in &mut lines {
+                measured.latencies.sort_unstable();
+                let (latencies, cpu_us) = (&measured.latencies, measured.cpu_us_each());
+                let per_second = latencies.len() as f64 / measured.took.as_secs_f64();
                 println!(
                     "{} {at_once:>2} {name:<12} {per_second:>14.0} {:>9.2} {:>9.2} {cpu_us:>11.1} {:>11.2}",
                     if is_put { "put" } else { "get" },
