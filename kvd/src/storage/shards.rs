@@ -10,6 +10,7 @@
 mod copy;
 mod derived;
 mod file;
+mod keys;
 mod runs;
 mod tables;
 #[cfg(test)]

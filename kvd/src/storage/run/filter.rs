@@ -4,6 +4,7 @@
 use bytes::{Buf, BufMut};
 use siphasher::sip::SipHasher13;
 use std::hash::Hasher;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Words of a line, and bits of one.
 const WORDS: usize = 8;
@@ -37,23 +38,23 @@ fn bits(hash: u64) -> [u64; WORDS] {
     line
 }
 
+fn line_of(hash: u64, lines: usize) -> usize {
+    ((u128::from(hash) * lines as u128) >> 64) as usize
+}
+
 impl Filter {
     /// That of keys with these hashes.
     pub(super) fn of(hashes: &[u64]) -> Self {
         let mut filter = Self(vec![[0; WORDS]; hashes.len().div_ceil(KEYS_A_LINE)]);
         for hash in hashes {
-            let line = filter.line_of(*hash);
+            let line = line_of(*hash, filter.0.len());
             filter.0[line].iter_mut().zip(bits(*hash)).for_each(|(word, bits)| *word |= bits);
         }
         filter
     }
 
-    fn line_of(&self, hash: u64) -> usize {
-        ((u128::from(hash) * self.0.len() as u128) >> 64) as usize
-    }
-
     pub(super) fn may_have(&self, hash: u64) -> bool {
-        let line = self.0.get(self.line_of(hash));
+        let line = self.0.get(line_of(hash, self.0.len()));
         line.is_some_and(|line| line.iter().zip(bits(hash)).all(|(word, bits)| word & bits == bits))
     }
 
@@ -69,6 +70,37 @@ impl Filter {
         }
         let line = |_| std::array::from_fn(|_| bytes.get_u64());
         Some(Self((0..lines).map(line).collect()))
+    }
+}
+
+/// A filter that takes more keys while it is read. It orders nothing: who is to find a key has to learn by a
+/// lock that it was added.
+#[derive(Debug)]
+pub struct SharedFilter(Vec<[AtomicU64; WORDS]>);
+
+impl SharedFilter {
+    /// An empty one for so many keys. With twice as many, some of a hundred that are not there seem to be.
+    pub fn new(keys: usize, bytes_max: usize) -> Self {
+        let lines = keys.div_ceil(KEYS_A_LINE).min(bytes_max / (8 * WORDS)).max(1);
+        Self((0..lines).map(|_| Default::default()).collect())
+    }
+
+    /// Takes the key with this [`hash`]; says whether it did not seem to be there.
+    pub fn add(&self, hash: u64) -> bool {
+        let is_new = !self.may_have(hash);
+        if is_new {
+            self.words(hash).for_each(|(word, bits)| _ = word.fetch_or(bits, Ordering::Relaxed));
+        }
+        is_new
+    }
+
+    /// Whether the key with this [`hash`] may have been added.
+    pub fn may_have(&self, hash: u64) -> bool {
+        self.words(hash).all(|(word, bits)| word.load(Ordering::Relaxed) & bits == bits)
+    }
+
+    fn words(&self, hash: u64) -> impl Iterator<Item = (&AtomicU64, u64)> {
+        self.0[line_of(hash, self.0.len())].iter().zip(bits(hash))
     }
 }
 

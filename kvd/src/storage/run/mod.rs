@@ -10,7 +10,7 @@
 
 mod filter;
 
-pub use filter::hash;
+pub use filter::{SharedFilter, hash};
 
 use super::sorted::head;
 use bytes::{Buf, BufMut, Bytes};

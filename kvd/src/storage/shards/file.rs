@@ -1,5 +1,6 @@
 //! One file of the database: how it is opened, and how a checkpoint brings its part of a layer into it.
 
+use super::keys::{self, Keys};
 use super::runs::{self, RUNS, Runs};
 use super::view::View;
 use super::{
@@ -23,6 +24,7 @@ const PIECE_RECORDS: usize = 2048;
 pub(super) struct Shard {
     pub(super) database: Option<Database>,
     runs: RwLock<Runs>,
+    pub(super) keys: Keys,
     /// Its records as the last commit left them, so that a read need not begin a transaction. `None` in a copy
     /// being made, and after an error.
     view: RwLock<Option<Arc<View>>>,
@@ -36,6 +38,7 @@ impl Shard {
         Self {
             database: Some(database),
             runs: RwLock::default(),
+            keys: Keys::default(),
             view: RwLock::default(),
             renewing: Mutex::default(),
         }
@@ -77,6 +80,15 @@ impl Shard {
         Arc::clone(&read(&self.runs))
     }
 
+    /// Writes records into its table. Whatever gets there by another way is not found.
+    pub(super) fn write_records<'a>(
+        &self,
+        transaction: &WriteTransaction,
+        records: impl Iterator<Item = (&'a [u8], &'a [u8])>,
+    ) -> Result<tables::Lying, DatabaseError> {
+        tables::write_records(transaction, records.inspect(|(key, _)| self.keys.add(key)))
+    }
+
     /// Brings in what a layer has for it.
     pub(super) fn take_in(
         &self,
@@ -86,7 +98,9 @@ impl Shard {
     ) -> Result<Brought, DatabaseError> {
         let mut records = part(layer, Space::Records, index).peekable();
         let mut hints = part(layer, Space::Hints, index).peekable();
-        let mut run = self.run_for(part(layer, Space::Records, index).count() as u64)?;
+        let brought = part(layer, Space::Records, index).count();
+        self.keys.read_on(&self.begin_read()?.open_table(tables::RECORDS)?, brought)?;
+        let mut run = self.run_for(brought as u64)?;
         // Without runs the table tells how many records there are, after a crash between two pieces too.
         let tells_itself = run.is_none() && self.runs().is_empty();
         loop {
@@ -99,7 +113,7 @@ impl Shard {
                 Some(run) => run.write(&transaction, &*self.view(Space::Records)?, &mut records)?,
                 None => {
                     let piece = records.by_ref().take(PIECE_RECORDS);
-                    tables::write_records(&transaction, piece)?.write(&transaction)?;
+                    self.write_records(&transaction, piece)?.write(&transaction)?;
                 }
             }
             if records.peek().is_none() {
@@ -190,7 +204,8 @@ pub(super) fn open_shard(
     }
     let open = || -> Result<Shard, DatabaseError> {
         let mut builder = redb::Builder::new();
-        builder.set_cache_size(cache_bytes);
+        let filter_bytes = cache_bytes / keys::CACHE_PART;
+        builder.set_cache_size(cache_bytes - 2 * filter_bytes);
         let path = format!("{}/{name}", disk.place());
         builder.set_repair_callback(move |repair| {
             if repair.progress() == 0.0 {
@@ -216,6 +231,7 @@ pub(super) fn open_shard(
         transaction.commit()?;
         let blocks = database.begin_read()?.open_table(RUNS)?;
         database.runs = RwLock::new(runs::load(&blocks)?);
+        database.keys = Keys::new(filter_bytes);
         database.renew_view()?;
         Ok(database)
     };

@@ -5,7 +5,7 @@
 //!
 //! What a run has of a key is newer than what older runs and the table have.
 
-use super::tables::{self, Lying, RECORDS};
+use super::tables::{Lying, RECORDS};
 use super::view::View;
 use super::{DatabaseError, Shard};
 use crate::clock;
@@ -375,7 +375,7 @@ impl Shard {
         let mut transaction = self.begin_write()?;
         transaction.set_quick_repair(true);
         let pairs = records.iter().map(|(key, value)| (&key[..], &value[..]));
-        let _ = tables::write_records(&transaction, pairs)?; // it was counted when the runs were written
+        let _ = self.write_records(&transaction, pairs)?; // it was counted when the runs were written
         if is_last {
             let mut blocks = transaction.open_table(RUNS)?;
             blocks.retain_in(..place(merging.newest + 1, 0), |_, _| false)?;

@@ -11,9 +11,9 @@ use crate::dynamo::value::Value;
 use crate::dynamo::version::{Actor, Clock, Dot};
 use crate::storage::disk::RealDisk;
 use crate::storage::recent::Layer;
-use crate::storage::record;
 use crate::storage::stretch::Wanted;
 use crate::storage::wal::{Entry, Space, entry_bytes};
+use crate::storage::{record, run};
 use bytes::Bytes;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
@@ -226,6 +226,26 @@ fn without_runs_records_are_counted_in_the_table() {
     // As when a crash left some of a layer in the table, and not how many that makes.
     model.shards.checkpoint(&layer, 9, [0; SHARDS]).unwrap();
     assert_eq!(model.shards.records().unwrap(), model.counts());
+}
+
+#[test]
+fn the_filter_of_a_growing_table_has_all_its_keys_and_few_others() {
+    let mut model = Model::new();
+    model.make(Step::Reopen);
+    // Each filter takes several checkpoints to make, and keys come in behind where it has got to.
+    for first in (KEYS..8 * KEYS).step_by(100) {
+        model.bring_in((first..first + 100).map(|key| (key, Some(9))), None);
+        model.shards.merge_all().unwrap();
+        for key in model.records.keys() {
+            assert!(model.shards.record(Space::Records, key).unwrap().is_some());
+        }
+    }
+    let seems_there = |key: &Bytes| {
+        let filter = model.shards.shard(shard_of(Space::Records, key)).keys.filter();
+        filter.unwrap().may_have(run::hash(key))
+    };
+    let wrongly = (10_000..11_000).map(stored_key).filter(seems_there).count();
+    assert!(wrongly < 150, "{wrongly} of 1,000");
 }
 
 proptest! {

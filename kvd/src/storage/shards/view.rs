@@ -6,14 +6,14 @@ use super::{DatabaseError, OpenTable, Shard, leaf_of};
 use crate::dynamo::merkle::{LEAVES, Span};
 use crate::dynamo::scan::Order;
 use crate::storage::record::{self, Place};
-use crate::storage::run;
+use crate::storage::run::{self, SharedFilter};
 use crate::storage::stretch::{LOOKS_MAX, Stretch, Wanted};
 use crate::storage::wal::Space;
 use bytes::Bytes;
 use redb::{ReadTransaction, ReadableDatabase};
 use std::collections::BTreeSet;
 use std::ops::Bound;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
 /// After so many records in a row that are not wanted the tree is asked where there may be more.
 const PASSED_OVER_MAX: usize = 64;
@@ -23,6 +23,8 @@ pub(super) struct View {
     /// Learned before the transaction began: those merged in between are in the table by then.
     runs: Runs,
     blocks: OnceLock<Blocks>,
+    /// Of the keys in the table.
+    filter: Option<Arc<SharedFilter>>,
     table: OpenTable,
     transaction: ReadTransaction,
 }
@@ -35,7 +37,8 @@ impl View {
         };
         let transaction = shard.begin_read()?;
         let table = transaction.open_table(table(space))?;
-        Ok(Self { runs, blocks: OnceLock::new(), table, transaction })
+        let filter = shard.keys.filter().filter(|_| space == Space::Records);
+        Ok(Self { runs, blocks: OnceLock::new(), filter, table, transaction })
     }
 
     fn blocks(&self) -> Result<&Blocks, DatabaseError> {
@@ -46,34 +49,23 @@ impl View {
         Ok(self.blocks.get_or_init(|| blocks))
     }
 
-    /// What runs have of a key; an empty record: it is gone.
-    fn in_runs(&self, key: &[u8]) -> Result<Option<Bytes>, DatabaseError> {
-        if self.runs.is_empty() {
-            return Ok(None);
-        }
+    /// The record under a key.
+    pub(super) fn record(&self, key: &[u8]) -> Result<Option<Bytes>, DatabaseError> {
         let hash = run::hash(key);
         for run in self.runs.iter().filter(|run| run.head.may_have(hash)) {
             if let Some(found) = run.get(self.blocks()?, key)? {
-                return Ok(Some(found));
+                return Ok(Some(found).filter(|record| !record.is_empty())); // else it is gone
             }
         }
-        Ok(None)
-    }
-
-    /// The record under a key.
-    pub(super) fn record(&self, key: &[u8]) -> Result<Option<Bytes>, DatabaseError> {
-        match self.in_runs(key)? {
-            Some(found) => Ok(Some(found).filter(|record| !record.is_empty())),
-            None => Ok(self.table.get(key)?.map(|found| Bytes::copy_from_slice(found.value()))),
+        if self.filter.as_ref().is_some_and(|filter| !filter.may_have(hash)) {
+            return Ok(None);
         }
+        Ok(self.table.get(key)?.map(|found| Bytes::copy_from_slice(found.value())))
     }
 
     /// Where in the log the record under a key is.
     pub(super) fn place(&self, key: &[u8]) -> Result<Option<Place>, DatabaseError> {
-        match self.in_runs(key)? {
-            Some(found) => Ok(record::place(key, &found)),
-            None => Ok(self.table.get(key)?.and_then(|found| record::place(key, found.value()))),
-        }
+        Ok(self.record(key)?.and_then(|found| record::place(key, &found)))
     }
 
     /// Records that are in some segments of the log, and where: up to `limit` after a key, or a few more. It takes a
