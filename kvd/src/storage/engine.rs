@@ -1,8 +1,8 @@
 //! The store: opens, reads, and hands writes to the writer.
 //!
 //! All waiting writes are taken together: read, merged, appended to the log with one sync, and put
-//! into the recent layer; then each caller is answered. There is no timer: an idle store commits a
-//! lone write at once. When the recent layer has grown enough, or is old enough, it is frozen and
+//! into the recent layer; then each caller is answered. An idle store commits a lone write at once,
+//! a busy one waits a moment for more. When the recent layer has grown enough, or is old enough, it is frozen and
 //! a second thread brings it into the database while writes go on; then the parts of the log in which
 //! nothing lies any more are used again. A read looks into the recent layer, the frozen one, and the database, in that order.
 
@@ -18,6 +18,7 @@ mod hints;
 mod job;
 mod merging;
 mod open;
+mod pace;
 mod scan;
 mod sizes;
 mod state;

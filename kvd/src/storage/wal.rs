@@ -134,6 +134,19 @@ impl Group {
         self.entry(FACT, name.as_bytes(), value);
     }
 
+    /// An empty one, in the memory of this unless that is much.
+    pub fn emptied(mut self) -> Self {
+        const KEPT_BYTES_MAX: usize = 1024 * 1024;
+        self.bytes.truncate(GROUP_HEAD_BYTES);
+        self.bytes.shrink_to(KEPT_BYTES_MAX);
+        self
+    }
+
+    /// How long it is so far.
+    pub fn bytes(&self) -> usize {
+        self.bytes.len()
+    }
+
     /// Whether nothing was added.
     pub fn is_empty(&self) -> bool {
         self.bytes.len() == GROUP_HEAD_BYTES

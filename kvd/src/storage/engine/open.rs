@@ -12,7 +12,6 @@ use super::{checkpoint, collecting};
 use crate::clock;
 use crate::dynamo::clock::{Counter, HybridClock};
 use crate::dynamo::node::Uid;
-use crate::dynamo::object::Additions;
 use crate::storage::disk::Disk;
 use crate::storage::identity::{Directory, DirectoryError};
 use crate::storage::locks::lock;
@@ -216,12 +215,7 @@ impl Store {
         let ((taken, when_taken), spares) = (std::sync::mpsc::sync_channel(1), log.spares());
         log.tell_when_taken(taken);
         let (collect, asked) = std::sync::mpsc::sync_channel(1);
-        let writer = Writer {
-            store: Arc::downgrade(&inner),
-            log,
-            clock: HybridClock::resume(ceiling),
-            additions: Additions::default(),
-        };
+        let writer = Writer::new(Arc::downgrade(&inner), log, HybridClock::resume(ceiling));
         let [checkpointer, collector, preparer] = [(); 3].map(|()| Arc::downgrade(&inner));
         let more_spares = Arc::clone(&spares);
         *lock(&inner.threads) = vec![

@@ -5,7 +5,7 @@ use super::apply::{decide, drop_hint, forget_ballots, keep_hint, merge, reap, sh
 use super::batch::Batch;
 use super::job::{Job, Prepared, Queued, Synced, answer_all};
 use super::state::Inner;
-use super::totals;
+use super::{pace, totals};
 use crate::clock;
 use crate::dynamo::clock::HybridClock;
 use crate::dynamo::key::Key;
@@ -15,11 +15,12 @@ use crate::dynamo::version::Actor;
 use crate::storage::error::StoreError;
 use crate::storage::locks::{lock, read, write};
 use crate::storage::record::{self, Placed};
-use crate::storage::wal::{Entry, Log};
+use crate::storage::wal::{Entry, Group, Log};
 use bytes::Bytes;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError, Weak};
+use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 
 /// How far the node's counters may have got: the fact of this name.
@@ -28,21 +29,42 @@ pub(super) const FACT_CEILING: &str = "clock_ceiling";
 /// Writes committed together, at most. More wait for the next group.
 const GROUP_WRITES_MAX: usize = 512;
 
+/// A group of so many bytes takes no writes that came after it was begun.
+const GATHERED_BYTES_MAX: usize = 128 * 1024;
+
 /// A recent layer is also checkpointed when its part of the log is so many times the write buffer:
 /// it bounds what a restart reads back.
 pub(super) const LOG_BYTES_A_LAYER_BYTE: usize = 4;
 
 /// The one thread that writes.
 pub(super) struct Writer {
-    pub(super) store: Weak<Inner>,
-    pub(super) log: Log,
-    pub(super) clock: HybridClock,
-    pub(super) additions: Additions,
+    store: Weak<Inner>,
+    log: Log,
+    clock: HybridClock,
+    additions: Additions,
+    /// How much of the write buffer was used after the last group, bytes.
+    fill: usize,
+    /// When a layer was last frozen.
+    froze: Instant,
+    /// How long the next group waits for more writes.
+    linger: Duration,
 }
 
 impl Writer {
+    pub(super) fn new(store: Weak<Inner>, log: Log, clock: HybridClock) -> Self {
+        Self {
+            store,
+            log,
+            clock,
+            additions: Additions::default(),
+            fill: 0,
+            froze: clock::now(),
+            linger: Duration::ZERO,
+        }
+    }
+
     pub(super) fn run(mut self, mut waiting: mpsc::Receiver<Queued>) {
-        let mut group = Vec::new();
+        let (mut group, mut buffer) = (Vec::new(), Group::default());
         while waiting.blocking_recv_many(&mut group, GROUP_WRITES_MAX) > 0 {
             let Some(store) = self.store.upgrade() else { return };
             let stopped = store.stopped.borrow().clone();
@@ -51,13 +73,19 @@ impl Writer {
                 group.drain(..).for_each(refuse);
                 continue;
             }
-            let mut batch = Batch::default();
+            let mut batch = Batch { log: buffer.emptied(), ..Batch::default() };
+            let mut has_gained = false;
             let outcome = match catch_unwind(AssertUnwindSafe(|| {
-                self.commit(&store, &mut group, &mut batch)
+                has_gained = self.gather(&store, (&mut group, &mut waiting), &mut batch)?;
+                self.commit(&store, &mut batch)
             })) {
                 Ok(outcome) => outcome,
                 Err(_) => Err(store.stop(&"the writer panicked")),
             };
+            buffer = batch.log;
+            if waiting.is_empty() && !has_gained {
+                self.linger = Duration::ZERO; // all who write were in this group
+            }
             for caller in batch.synced {
                 let _ = caller.send(outcome.clone()); // the caller may have left
             }
@@ -75,8 +103,34 @@ impl Writer {
         }
     }
 
-    /// Applies a group and makes it durable. Whoever is to be told of it is in `batch`.
-    fn commit(
+    /// Applies these jobs, and those that come meanwhile: a sync costs as much as dozens of them. Says whether
+    /// lingering brought any.
+    fn gather(
+        &mut self,
+        store: &Inner,
+        (group, waiting): (&mut Vec<Queued>, &mut mpsc::Receiver<Queued>),
+        batch: &mut Batch,
+    ) -> Result<bool, StoreError> {
+        let (mut places, mut has_gained) = (GROUP_WRITES_MAX, false);
+        let mut linger = std::mem::take(&mut self.linger);
+        while !group.is_empty() {
+            places -= group.len();
+            self.apply(store, group, batch)?;
+            if batch.log.bytes() >= GATHERED_BYTES_MAX || places == 0 {
+                break;
+            }
+            if waiting.is_empty() && !linger.is_zero() {
+                // What was made is on its way to the replicas meanwhile.
+                std::thread::sleep(std::mem::take(&mut linger));
+                has_gained = !waiting.is_empty();
+            }
+            group.extend(std::iter::from_fn(|| waiting.try_recv().ok()).take(places));
+        }
+        Ok(has_gained)
+    }
+
+    /// Applies jobs. Whoever is to be told of them is in `batch`.
+    fn apply(
         &mut self,
         store: &Inner,
         group: &mut Vec<Queued>,
@@ -194,6 +248,11 @@ impl Writer {
                 Job::Checkpoint { done } => batch.checkpoints.push(done),
             }
         }
+        Ok(())
+    }
+
+    /// Makes a group durable, and shows it to readers.
+    fn commit(&mut self, store: &Inner, batch: &mut Batch) -> Result<(), StoreError> {
         for (target, totals) in batch.hints.clone() {
             let (name, value) = totals::fact_of(target, totals);
             batch.fact(&name, value);
@@ -209,7 +268,9 @@ impl Writer {
             Ok(written)
         });
         let (segment, offset) = written.map_err(|error| store.stop(&error))?;
-        store.activity.log.add(began.elapsed());
+        let took = began.elapsed();
+        store.activity.log.add(took);
+        self.linger = pace::linger(batch.written.len(), took);
         store.activity.writes.add_many(batch.written.len() as u64);
         drop(writing);
         store.position.store(self.log.position(), Ordering::Release);
@@ -306,6 +367,7 @@ impl Writer {
         let bytes = read(&store.recent).active.bytes();
         // A key written again and again makes the log grow, though not the layer.
         let fill = bytes.max(self.log.appended() as usize / LOG_BYTES_A_LAYER_BYTE);
+        let taken = fill.saturating_sub(std::mem::replace(&mut self.fill, fill));
         let limit = store.options.write_buffer_bytes;
         if asked.is_empty() && fill < limit {
             return;
@@ -313,8 +375,11 @@ impl Writer {
         let is_last = lock(&store.jobs).is_none();
         let mut checkpoint = lock(&store.checkpoint);
         if checkpoint.segments.is_some() && fill < 2 * limit && !is_last {
+            // The one before is under way, and there is still room.
             checkpoint.next.extend(asked);
-            return; // the one before is under way, and there is still room
+            let pause = pace::pause(taken, 2 * limit - fill, self.froze.elapsed());
+            drop(store.checkpoint_changed.wait_timeout(checkpoint, pause));
+            return;
         }
         while checkpoint.segments.is_some() && store.stopped.borrow().is_none() {
             let changed = store.checkpoint_changed.wait(checkpoint);
@@ -339,6 +404,7 @@ impl Writer {
         match rotated {
             Err(error) => answer_all(asked, &Err(error)),
             Ok(segments) => {
+                (self.fill, self.froze) = (0, clock::now());
                 let mut recent = write(&store.recent);
                 recent.frozen = Some(Arc::new(std::mem::take(&mut recent.active)));
                 drop(recent);
