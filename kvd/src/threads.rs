@@ -6,6 +6,7 @@
 //! for a get.
 
 use rustix::process::{getpriority_process, setpriority_process};
+use std::cell::Cell;
 use std::io;
 use std::num::NonZero;
 use tokio::runtime::{Builder, Handle, Runtime};
@@ -13,6 +14,15 @@ use tokio::runtime::{Builder, Handle, Runtime};
 /// How much less a client's request counts than a peer's where both wait for a processor, in steps of
 /// niceness: a third of its share.
 const NICER_BY: i32 = 5;
+
+thread_local! {
+    static IS_FOR_CLIENTS: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Whether the caller runs on one of them.
+pub fn is_for_clients() -> bool {
+    IS_FOR_CLIENTS.get()
+}
 
 /// How many threads either has: as many as there are processors for both together. With twice as many they wake
 /// each other up all the time, and a request takes a sixth more.
@@ -34,6 +44,7 @@ impl ClientThreads {
         let mut threads = Builder::new_multi_thread();
         threads.enable_all().worker_threads(workers()).thread_name("kvd-clients").on_thread_start(
             move || {
+                IS_FOR_CLIENTS.set(true);
                 // Where it is refused, threads alone keep the two apart.
                 let _ = setpriority_process(Some(rustix::thread::gettid()), niceness);
             },

@@ -4,12 +4,13 @@
 
 use crate::clock;
 use crate::door::trace::Trace;
+use crate::threads;
 use proto::v1::{self, Answer, Call, ErrorCode, ErrorDetail, Outcome, answer, call};
 use std::collections::{HashMap, VecDeque};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::timeout_at;
 
 /// Calls in one message, at most.
@@ -108,6 +109,7 @@ pub struct Queue {
     bounds: Bounds,
     calls: mpsc::Sender<Outgoing>,
     room: Arc<Semaphore>,
+    wakeup: Arc<Wakeup>,
 }
 
 /// The other end, which a link takes them from.
@@ -115,6 +117,33 @@ pub struct Queue {
 pub struct Waiting {
     calls: mpsc::Receiver<Outgoing>,
     taken: VecDeque<Outgoing>,
+    wakeup: Arc<Wakeup>,
+}
+
+/// Tells the link that there are calls.
+#[derive(Debug, Default)]
+struct Wakeup {
+    link: Notify,
+    /// A task is about to.
+    is_due: AtomicBool,
+}
+
+impl Wakeup {
+    /// A call was put in. A thread of clients tells once it has seen to the other requests that are ready: the link's
+    /// thread has the higher priority, and would come between for a message of each.
+    fn after_call(self: &Arc<Self>) {
+        if !threads::is_for_clients() {
+            return self.link.notify_one();
+        }
+        if !self.is_due.swap(true, Ordering::AcqRel) {
+            let wakeup = Arc::clone(self);
+            tokio::spawn(async move {
+                tokio::task::yield_now().await;
+                wakeup.is_due.swap(false, Ordering::AcqRel); // sees the calls of who relied on it
+                wakeup.link.notify_one();
+            });
+        }
+    }
 }
 
 /// Where the answer to a call comes.
@@ -126,7 +155,8 @@ impl Queue {
         let bounds = lane.bounds();
         let (calls, waiting) = mpsc::channel(bounds.calls);
         let room = Arc::new(Semaphore::new(bounds.kib));
-        (Self { bounds, calls, room }, Waiting { calls: waiting, taken: VecDeque::new() })
+        let waiting = Waiting { calls: waiting, taken: VecDeque::new(), wakeup: Arc::default() };
+        (Self { bounds, calls, room, wakeup: Arc::clone(&waiting.wakeup) }, waiting)
     }
 
     /// Has a call of about `bytes` sent, and waits for the answer until `deadline`.
@@ -145,6 +175,7 @@ impl Queue {
         let Some(answer) = answer else {
             return Err(CallError::NotSent("has too many calls queued".into()));
         };
+        self.wakeup.after_call();
         match timeout_at(deadline.into(), answer).await {
             Ok(Ok(answer)) => answer,
             Ok(Err(_)) => Err(CallError::Lost("connection lost".into())),
@@ -188,8 +219,12 @@ impl Queue {
 impl Waiting {
     /// Returns once there is a call to send.
     pub async fn some(&mut self) {
-        if self.taken.is_empty() {
-            self.taken.extend(self.calls.recv().await);
+        while self.taken.is_empty() {
+            let Ok(first) = self.calls.try_recv() else {
+                self.wakeup.link.notified().await;
+                continue;
+            };
+            self.taken.push_back(first);
             // Who is just about to ask goes with it: a message costs more than a call.
             tokio::task::yield_now().await;
             while self.taken.len() < BATCH_CALLS_MAX
@@ -348,6 +383,28 @@ mod tests {
         };
         let (first, second, ()) = tokio::join!(first, second, carry);
         assert!(first.is_ok() && second.is_ok());
+    }
+
+    #[tokio::test]
+    async fn no_call_from_a_thread_of_clients_is_left_waiting() {
+        let clients = threads::ClientThreads::start().unwrap();
+        let (queue, mut waiting) = Queue::new(Lane::Requests);
+        let queue = Arc::new(queue);
+        let ask = |queue: Arc<Queue>| async move {
+            for _ in 0..200 {
+                queue.call(body(), 0, in_ms(30_000)).await.unwrap();
+            }
+        };
+        let callers = (0..8).map(|_| clients.handle().spawn(ask(Arc::clone(&queue))));
+        tokio::spawn(async move {
+            let sent = Sent::new(Lane::Requests, 1);
+            loop {
+                waiting.some().await;
+                let Call { id, .. } = sent.register(waiting.take().unwrap()).unwrap();
+                sent.settle(Answer { id, body: Some(answer::Body::Beat(BeatAnswer {})) });
+            }
+        });
+        futures_util::future::try_join_all(callers).await.unwrap();
     }
 
     #[tokio::test]
