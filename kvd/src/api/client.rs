@@ -1,6 +1,6 @@
 //! Client requests, by whichever protocol they came: admitted, given their time, and seen through.
 //!
-//! What carries one out is boxed here: around it are many layers, each of which would be as large again, and the
+//! What carries one out is boxed once: around it are many layers, each of which would be as large again, and the
 //! largest kind of request would set the size of all.
 
 use super::caller::session;
@@ -26,6 +26,7 @@ use proto::v1::{
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Instant;
 use tokio::runtime::Handle;
 use tokio::sync::OwnedSemaphorePermit;
 use tonic::Extensions;
@@ -34,83 +35,57 @@ use tonic::Extensions;
 pub(super) async fn read(
     daemon: &Daemon,
     from: &Extensions,
-    request: GetRequest,
+    mut request: GetRequest,
 ) -> Result<GetReply, Failure> {
-    let (node, keyspace) = (&daemon.node, request.keyspace.clone());
-    counted(node, Kind::Get, &keyspace, async {
-        let place = admit(node, from, Right::Read, &request.keyspace).await?;
-        note(node, &request.keyspace, &request.key);
-        let timeout_ms = timeout_ms(from, request.timeout_ms);
-        Box::pin(get::get(node, GetRequest { timeout_ms, ..request }, place.admitted.since)).await
-    })
-    .await
+    let counted = Counted::of(&daemon.node, Kind::Get, &request.keyspace);
+    let place = counted.admit(from, &request.key).await?;
+    request.timeout_ms = timeout_ms(from, request.timeout_ms);
+    counted.ended(get::get(&daemon.node, request, place.admitted.since).await)
 }
 
 /// Stores a value.
-pub(super) async fn store(
+pub(super) fn store(
     daemon: &Daemon,
     from: Extensions,
-    request: PutRequest,
-) -> Result<WriteReply, Failure> {
+    mut request: PutRequest,
+) -> impl Future<Output = Result<WriteReply, Failure>> {
     let node = Arc::clone(&daemon.node);
-    let keyspace = request.keyspace.clone();
     see_through(async move {
-        counted(&node, Kind::Put, &keyspace, async {
-            let place = admit(&node, &from, Right::Write, &request.keyspace).await?;
-            note(&node, &request.keyspace, &request.key);
-            let timeout_ms = timeout_ms(&from, request.timeout_ms);
-            Box::pin(put::put(&node, PutRequest { timeout_ms, ..request }, place.admitted.since))
-                .await
-        })
-        .await
+        let counted = Counted::of(&node, Kind::Put, &request.keyspace);
+        let place = counted.admit(&from, &request.key).await?;
+        request.timeout_ms = timeout_ms(&from, request.timeout_ms);
+        counted.ended(put::put(&node, request, place.admitted.since).await)
     })
-    .await
 }
 
 /// Adds to a number.
-pub(super) async fn add(
+pub(super) fn add(
     daemon: &Daemon,
     from: Extensions,
-    request: AddRequest,
-) -> Result<AddReply, Failure> {
+    mut request: AddRequest,
+) -> impl Future<Output = Result<AddReply, Failure>> {
     let node = Arc::clone(&daemon.node);
-    let keyspace = request.keyspace.clone();
     see_through(async move {
-        counted(&node, Kind::Put, &keyspace, async {
-            let place = admit(&node, &from, Right::Write, &request.keyspace).await?;
-            note(&node, &request.keyspace, &request.key);
-            let timeout_ms = timeout_ms(&from, request.timeout_ms);
-            Box::pin(put::add(&node, AddRequest { timeout_ms, ..request }, place.admitted.since))
-                .await
-        })
-        .await
+        let counted = Counted::of(&node, Kind::Put, &request.keyspace);
+        let place = counted.admit(&from, &request.key).await?;
+        request.timeout_ms = timeout_ms(&from, request.timeout_ms);
+        counted.ended(put::add(&node, request, place.admitted.since).await)
     })
-    .await
 }
 
 /// Gives a value another time to live.
-pub(super) async fn touch(
+pub(super) fn touch(
     daemon: &Daemon,
     from: Extensions,
-    request: TouchRequest,
-) -> Result<WriteReply, Failure> {
+    mut request: TouchRequest,
+) -> impl Future<Output = Result<WriteReply, Failure>> {
     let node = Arc::clone(&daemon.node);
-    let keyspace = request.keyspace.clone();
     see_through(async move {
-        counted(&node, Kind::Put, &keyspace, async {
-            let place = admit(&node, &from, Right::Write, &request.keyspace).await?;
-            note(&node, &request.keyspace, &request.key);
-            let timeout_ms = timeout_ms(&from, request.timeout_ms);
-            Box::pin(put::touch(
-                &node,
-                TouchRequest { timeout_ms, ..request },
-                place.admitted.since,
-            ))
-            .await
-        })
-        .await
+        let counted = Counted::of(&node, Kind::Put, &request.keyspace);
+        let place = counted.admit(&from, &request.key).await?;
+        request.timeout_ms = timeout_ms(&from, request.timeout_ms);
+        counted.ended(put::touch(&node, request, place.admitted.since).await)
     })
-    .await
 }
 
 /// Every live value of many keys.
@@ -180,45 +155,30 @@ pub(super) async fn store_many(
 }
 
 /// Leaves a tombstone.
-pub(super) async fn remove(
+pub(super) fn remove(
     daemon: &Daemon,
     from: Extensions,
-    request: DeleteRequest,
-) -> Result<WriteReply, Failure> {
+    mut request: DeleteRequest,
+) -> impl Future<Output = Result<WriteReply, Failure>> {
     let node = Arc::clone(&daemon.node);
-    let keyspace = request.keyspace.clone();
     see_through(async move {
-        counted(&node, Kind::Delete, &keyspace, async {
-            let place = admit(&node, &from, Right::Write, &request.keyspace).await?;
-            note(&node, &request.keyspace, &request.key);
-            let timeout_ms = timeout_ms(&from, request.timeout_ms);
-            Box::pin(put::delete(
-                &node,
-                DeleteRequest { timeout_ms, ..request },
-                place.admitted.since,
-            ))
-            .await
-        })
-        .await
+        let counted = Counted::of(&node, Kind::Delete, &request.keyspace);
+        let place = counted.admit(&from, &request.key).await?;
+        request.timeout_ms = timeout_ms(&from, request.timeout_ms);
+        counted.ended(put::delete(&node, request, place.admitted.since).await)
     })
-    .await
 }
 
 /// A page of a keyspace.
 pub(super) async fn list(
     daemon: &Daemon,
     from: &Extensions,
-    request: ScanRequest,
+    mut request: ScanRequest,
 ) -> Result<ScanReply, Failure> {
-    let keyspace = request.keyspace.clone();
-    counted(&daemon.node, Kind::Scan, &keyspace, async {
-        let place = admit(&daemon.node, from, Right::Read, &request.keyspace).await?;
-        note(&daemon.node, &request.keyspace, &request.prefix);
-        let timeout_ms = timeout_ms(from, request.timeout_ms);
-        Box::pin(daemon.scans.scan(ScanRequest { timeout_ms, ..request }, place.admitted.since))
-            .await
-    })
-    .await
+    let counted = Counted::of(&daemon.node, Kind::Scan, &request.keyspace);
+    let place = counted.admit(from, &request.prefix).await?;
+    request.timeout_ms = timeout_ms(from, request.timeout_ms);
+    counted.ended(daemon.scans.scan(request, place.admitted.since).await)
 }
 
 /// Counts a request for a key, or for those that begin so.
@@ -226,18 +186,36 @@ fn note(node: &Node, keyspace: &str, key: &Bytes) {
     hot::note(|| Some((node.cluster().ok()?.keyspace(keyspace).ok()?.id(), key.clone())));
 }
 
-/// Counts a request by how it ends.
-async fn counted<T>(
-    node: &Node,
+/// A request that is no batch, to be counted by how it ends.
+struct Counted<'a> {
+    node: &'a Node,
     kind: Kind,
-    keyspace: &str,
-    work: impl Future<Output = Result<T, Failure>>,
-) -> Result<T, Failure> {
-    let began = clock::now();
-    let outcome = work.await;
-    let error = outcome.as_ref().err().map(|failure| failure.code());
-    node.stats.requests.add(keyspace, kind, error, began.elapsed());
-    outcome
+    keyspace: String,
+    began: Instant,
+}
+
+impl<'a> Counted<'a> {
+    fn of(node: &'a Node, kind: Kind, keyspace: &str) -> Self {
+        Self { node, kind, keyspace: keyspace.to_owned(), began: clock::now() }
+    }
+
+    /// Its place; one that is refused has ended.
+    async fn admit(&self, from: &Extensions, key: &Bytes) -> Result<Place<'a>, Failure> {
+        let right = match self.kind {
+            Kind::Get | Kind::Scan => Right::Read,
+            Kind::Put | Kind::Delete => Right::Write,
+        };
+        let place = admit(self.node, from, right, &self.keyspace).await;
+        let place = place.or_else(|refused| self.ended(Err(refused)))?;
+        note(self.node, &self.keyspace, key);
+        Ok(place)
+    }
+
+    fn ended<T>(&self, outcome: Result<T, Failure>) -> Result<T, Failure> {
+        let error = outcome.as_ref().err().map(|failure| failure.code());
+        self.node.stats.requests.add(&self.keyspace, self.kind, error, self.began.elapsed());
+        outcome
+    }
 }
 
 /// What a request holds while it is worked on.

@@ -138,7 +138,7 @@ impl Daemon {
             keys: calls,
             since,
         });
-        let work = async move { answers::merge_all(&node, from, asks).await };
+        let work = Box::pin(async move { answers::merge_all(&node, from, asks).await });
         link.later_all(calls, Duration::from_millis(patience_ms.into()), part, work).await;
     }
 

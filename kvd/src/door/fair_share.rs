@@ -82,11 +82,12 @@ impl FairShare {
 impl Share {
     /// The turn of one request, as long as it is held; none: it needs none, or has waited long enough.
     pub async fn next(&self) -> Option<OwnedSemaphorePermit> {
-        if self.of.asks_alone(self.who, clock::now()) {
-            // It is counted all the same: another may ask meanwhile.
-            return Arc::clone(&self.free).try_acquire_owned().ok();
+        // Who asks alone is counted all the same: another may ask meanwhile.
+        let (asked, free) = (clock::now(), Arc::clone(&self.free).try_acquire_owned().ok());
+        if self.of.asks_alone(self.who, asked) || free.is_some() {
+            return free;
         }
-        let (asked, turn) = (clock::now(), Arc::clone(&self.free).acquire_owned());
+        let turn = Arc::clone(&self.free).acquire_owned();
         let turn = tokio::time::timeout(TURN_MAX, turn).await;
         slow::waited(asked.elapsed());
         turn.ok()?.ok()

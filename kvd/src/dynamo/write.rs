@@ -11,7 +11,8 @@
 
 use crate::dynamo::layout::Mode;
 use crate::dynamo::node::Uid;
-use std::collections::{BTreeMap, BTreeSet};
+use crate::dynamo::small::SmallMap;
+use std::collections::BTreeSet;
 
 /// Replicas of which so many have to have a write.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -81,10 +82,10 @@ pub struct TooFewUp {
 pub struct Write {
     spec: WriteSpec,
     /// Who has been sent the object, and for which absent home.
-    waiting: BTreeMap<Uid, Option<Uid>>,
+    waiting: SmallMap<Uid, Option<Uid>>,
     acked: BTreeSet<Uid>,
     /// Fallbacks that have it, and for whom.
-    hinted: BTreeMap<Uid, Uid>,
+    hinted: SmallMap<Uid, Uid>,
     fallbacks_used: usize,
     ended: bool,
 }
@@ -108,9 +109,9 @@ impl Write {
             }
         }
         let mut write = Self {
-            waiting: BTreeMap::from([(spec.coordinator, spec.stands_in_for())]),
+            waiting: SmallMap::new(),
             acked: BTreeSet::new(),
-            hinted: BTreeMap::new(),
+            hinted: SmallMap::new(),
             fallbacks_used: 0,
             ended: false,
             spec,
@@ -198,7 +199,7 @@ impl Write {
     }
 
     /// Fallbacks that have it on disk, with a hint, and for whom.
-    pub fn hinted(&self) -> &BTreeMap<Uid, Uid> {
+    pub fn hinted(&self) -> &SmallMap<Uid, Uid> {
         &self.hinted
     }
 
@@ -210,6 +211,7 @@ impl Write {
     fn first_sends(&mut self) -> Vec<WriteStep> {
         let mut steps = Vec::new();
         let stands_in_for = self.spec.stands_in_for();
+        self.waiting.insert(self.spec.coordinator, stands_in_for);
         for home in self.spec.homes.clone() {
             if Some(home) == stands_in_for {
                 // the coordinator keeps it

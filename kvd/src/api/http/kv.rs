@@ -21,6 +21,7 @@ use proto::v1::{
 };
 use proto::{context, ttl};
 use serde_json::{Value, json};
+use std::mem::take;
 use std::sync::Arc;
 use tonic::body::Body;
 
@@ -49,16 +50,18 @@ pub(super) async fn answer(
     daemon: &Arc<Daemon>,
     request: Request<Body>,
 ) -> Result<Response<Body>, Failure> {
-    let (head, body) = request.into_parts();
+    let (mut head, body) = request.into_parts();
     let target = Target::of(head.uri.path().strip_prefix(KV_PATH).unwrap_or_default())?;
     match (&head.method, target.key) {
-        (&(Method::GET | Method::HEAD), Some(key)) => get(daemon, head, target.keyspace, key).await,
-        (&Method::PUT, Some(key)) => put(daemon, head, body, target.keyspace, key).await,
-        (&Method::DELETE, Some(key)) => delete(daemon, head, target.keyspace, key).await,
-        (&Method::PATCH, Some(key)) => touch(daemon, head, target.keyspace, key).await,
-        (&Method::POST, Some(key)) => add(daemon, head, target.keyspace, key).await,
+        (&(Method::GET | Method::HEAD), Some(key)) => {
+            get(daemon, &head, target.keyspace, key).await
+        }
+        (&Method::PUT, Some(key)) => put(daemon, &mut head, body, target.keyspace, key).await,
+        (&Method::DELETE, Some(key)) => delete(daemon, &mut head, target.keyspace, key).await,
+        (&Method::PATCH, Some(key)) => touch(daemon, &mut head, target.keyspace, key).await,
+        (&Method::POST, Some(key)) => add(daemon, &mut head, target.keyspace, key).await,
         (_, Some(_)) => Ok(not_allowed("GET, HEAD, PUT, POST, PATCH, DELETE")),
-        (&(Method::GET | Method::HEAD), None) => list(daemon, head, target.keyspace).await,
+        (&(Method::GET | Method::HEAD), None) => list(daemon, &head, target.keyspace).await,
         (&Method::POST, None) => {
             let (trace, keyspace) = (followed::trace(&head.extensions), target.keyspace.clone());
             let asked = Asked { verb: "batch", keyspace, key: Bytes::new() };
@@ -71,7 +74,7 @@ pub(super) async fn answer(
 
 async fn get(
     daemon: &Daemon,
-    head: Parts,
+    head: &Parts,
     keyspace: String,
     key: Bytes,
 ) -> Result<Response<Body>, Failure> {
@@ -122,60 +125,60 @@ async fn get(
 
 async fn put(
     daemon: &Daemon,
-    head: Parts,
+    head: &mut Parts,
     body: Body,
     keyspace: String,
     key: Bytes,
 ) -> Result<Response<Body>, Failure> {
     let asked = Parameters::of(head.uri.query(), &["w", "strict", "timeout"])?;
-    let (only_if, context) = condition(&head)?;
+    let (only_if, context) = condition(head)?;
     let request = PutRequest {
         only_if: only_if.into(),
-        retry: is_retry(&head)?,
+        retry: is_retry(head)?,
         adds: None,
         w: asked.number("w")?,
         strict: asked.flag("strict")?,
         timeout_ms: asked.timeout_ms()?,
         replace: context.is_none(),
         context: context.unwrap_or_default(),
-        request_id: request_id(&head)?,
-        ttl_ms: ttl_ms(&head)?,
-        value: received(daemon, &head, body, &keyspace).await?,
+        request_id: request_id(head)?,
+        ttl_ms: ttl_ms(head)?,
+        value: received(daemon, head, body, &keyspace).await?,
         keyspace,
         key,
         explain: false,
     };
-    Ok(written(followed::store(daemon, head.extensions, request).await?))
+    Ok(written(followed::store(daemon, take(&mut head.extensions), request).await?))
 }
 
 async fn delete(
     daemon: &Daemon,
-    head: Parts,
+    head: &mut Parts,
     keyspace: String,
     key: Bytes,
 ) -> Result<Response<Body>, Failure> {
     let asked = Parameters::of(head.uri.query(), &["w", "strict", "timeout"])?;
-    let (only_if, context) = condition(&head)?;
+    let (only_if, context) = condition(head)?;
     let request = DeleteRequest {
         only_if: only_if.into(),
-        retry: is_retry(&head)?,
+        retry: is_retry(head)?,
         w: asked.number("w")?,
         strict: asked.flag("strict")?,
         timeout_ms: asked.timeout_ms()?,
         replace: context.is_none(),
         context: context.unwrap_or_default(),
-        request_id: request_id(&head)?,
+        request_id: request_id(head)?,
         keyspace,
         key,
         explain: false,
     };
-    Ok(written(followed::remove(daemon, head.extensions, request).await?))
+    Ok(written(followed::remove(daemon, take(&mut head.extensions), request).await?))
 }
 
 /// Adds to the number that a key holds; answers with the sum.
 async fn add(
     daemon: &Daemon,
-    head: Parts,
+    head: &mut Parts,
     keyspace: String,
     key: Bytes,
 ) -> Result<Response<Body>, Failure> {
@@ -183,9 +186,9 @@ async fn add(
     let by = asked.number::<i64>("add")?.ok_or_else(|| {
         errors::argument("add is missing", "it says how much more there is to be: ?add=1")
     })?;
-    let (timeout_ms, request_id) = (asked.timeout_ms()?, request_id(&head)?);
-    let request = AddRequest { keyspace, key, by, timeout_ms, request_id, retry: is_retry(&head)? };
-    let reply = followed::add(daemon, head.extensions, request).await?;
+    let (timeout_ms, request_id) = (asked.timeout_ms()?, request_id(head)?);
+    let request = AddRequest { keyspace, key, by, timeout_ms, request_id, retry: is_retry(head)? };
+    let reply = followed::add(daemon, take(&mut head.extensions), request).await?;
     let mut answer = bytes(reply.number.to_string().into(), "text/plain", false);
     add_context(&mut answer, &reply.context);
     Ok(answer)
@@ -194,22 +197,22 @@ async fn add(
 /// Gives the value another time to live.
 async fn touch(
     daemon: &Daemon,
-    head: Parts,
+    head: &mut Parts,
     keyspace: String,
     key: Bytes,
 ) -> Result<Response<Body>, Failure> {
     let asked = Parameters::of(head.uri.query(), &["timeout"])?;
-    let (ttl_ms, timeout_ms) = (ttl_ms(&head)?, asked.timeout_ms()?);
+    let (ttl_ms, timeout_ms) = (ttl_ms(head)?, asked.timeout_ms()?);
     if ttl_ms.is_none() {
         let why = format!("what can be changed is how long the value is there: {}", ttl::WANTED);
         return Err(errors::argument("Kvd-Ttl is missing", why));
     }
     let request = TouchRequest { keyspace, key, ttl_ms, timeout_ms };
-    Ok(written(followed::touch(daemon, head.extensions, request).await?))
+    Ok(written(followed::touch(daemon, take(&mut head.extensions), request).await?))
 }
 
 /// A page, a key a line.
-async fn list(daemon: &Daemon, head: Parts, keyspace: String) -> Result<Response<Body>, Failure> {
+async fn list(daemon: &Daemon, head: &Parts, keyspace: String) -> Result<Response<Body>, Failure> {
     const KNOWN: [&str; 9] =
         ["prefix", "from", "to", "reverse", "after", "limit", "keys_only", "complete", "timeout"];
     let asked = Parameters::of(head.uri.query(), &KNOWN)?;
@@ -389,8 +392,9 @@ fn written(reply: WriteReply) -> Response<Body> {
 }
 
 fn add_context(answer: &mut Response<Body>, context: &[u8]) {
-    let text = context::to_text(context);
-    if let (Ok(text), Ok(tag)) = (text.parse(), format!("\"{text}\"").parse()) {
+    let tag = Bytes::from(["\"", &context::to_text(context), "\""].concat());
+    let text = tag.slice(1..tag.len() - 1);
+    if let [Ok(text), Ok(tag)] = [text, tag].map(HeaderValue::from_maybe_shared) {
         answer.headers_mut().insert(CONTEXT, text);
         answer.headers_mut().insert(ETAG, tag);
     }

@@ -174,7 +174,8 @@ impl Node {
 
     /// Runs `task` until it ends or the node stops, on the threads of nodes.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        let stop = self.stop.clone();
+        // Boxed: each future around it would be twice as large, and be copied as a whole.
+        let (stop, task) = (self.stop.clone(), Box::pin(task));
         trace::spawn(&self.threads, async move { stop.run_until_cancelled(task).await });
     }
 
@@ -190,7 +191,7 @@ impl Node {
     /// As [`Self::spawn`] where the caller runs: for what a request leaves to be done behind its answer. A
     /// client's then stays on the threads of clients.
     pub fn spawn_here(&self, task: impl Future<Output = ()> + Send + 'static) {
-        let stop = self.stop.clone();
+        let (stop, task) = (self.stop.clone(), Box::pin(task));
         let task = async move { stop.run_until_cancelled(task).await };
         trace::spawn(&Handle::current(), task);
     }

@@ -20,13 +20,14 @@ use crate::dynamo::preference;
 use crate::dynamo::quorum::Quorum;
 use crate::dynamo::read::{NoVote, Read, ReadStep};
 use crate::dynamo::route;
+use crate::dynamo::small::SmallMap;
 use crate::dynamo::source::{Outlined, Sources};
 use crate::errors::{self, Failure, Unmet};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use proto::v1::{self, GetReply, GetRequest, ReplicaAnswer, replica_answer};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -139,10 +140,10 @@ async fn look(
     node: &Arc<Node>,
     request: &GetRequest,
     started: Instant,
-) -> Result<(Get, bool), Failure> {
+) -> Result<(Box<Get>, bool), Failure> {
     let until = deadline(started, request.timeout_ms);
     loop {
-        let mut get = Get::new(node, request, started, until)?;
+        let mut get = Box::new(Get::new(node, request, started, until)?);
         match get.run().await {
             End::Met => return Ok((get, true)),
             // Who has just been made a member is linked to in a moment.
@@ -194,7 +195,7 @@ struct Get {
     under_way: FuturesUnordered<BoxFuture<'static, Heard>>,
     sources: Sources,
     /// How long each took, and why it failed.
-    heard: BTreeMap<Uid, (Duration, Option<String>)>,
+    heard: SmallMap<Uid, (Duration, Option<String>)>,
     started: Instant,
     deadline: Instant,
 }
@@ -241,7 +242,7 @@ impl Get {
             stale: None,
             under_way: FuturesUnordered::new(),
             sources: Sources::default(),
-            heard: BTreeMap::new(),
+            heard: SmallMap::new(),
             started,
             deadline,
         })
@@ -252,9 +253,11 @@ impl Get {
         let steps = std::mem::take(&mut self.first);
         let mut end = self.take(steps);
         let delay = super::hedge_after(&self.cluster, &self.homes, Peer::read_us);
-        let hedge = tokio::time::sleep(delay);
-        let deadline = tokio::time::sleep_until(self.deadline.into());
-        tokio::pin!(hedge, deadline);
+        // One timer for both the hedge and the deadline.
+        let deadline = self.deadline;
+        let next = || (clock::now() + delay).min(deadline).into();
+        let timer = tokio::time::sleep_until(next());
+        tokio::pin!(timer);
         loop {
             match end {
                 Some(ReadStep::Answer) if self.covers_all() => return End::Met,
@@ -268,13 +271,15 @@ impl Get {
             let steps = tokio::select! {
                 biased;
                 Some(heard) = self.under_way.next() => self.feed(heard),
-                () = &mut hedge => {
-                    hedge.as_mut().reset((clock::now() + delay).into());
-                    super::take_long(&self.cluster, self.read.waiting());
-                    self.ask_for_values(true);
-                    self.read.hedge()
+                () = &mut timer => match clock::now() >= deadline {
+                    true => self.read.expire(),
+                    false => {
+                        timer.as_mut().reset(next());
+                        super::take_long(&self.cluster, self.read.waiting());
+                        self.ask_for_values(true);
+                        self.read.hedge()
+                    }
                 }
-                () = &mut deadline => self.read.expire(),
             };
             end = self.take(steps);
         }
@@ -295,7 +300,7 @@ impl Get {
     }
 
     /// Late replies still tell who is behind, and repairs under way are seen through.
-    fn finish_behind_the_answer(mut self) {
+    fn finish_behind_the_answer(mut self: Box<Self>) {
         if self.read.is_over() {
             return;
         }

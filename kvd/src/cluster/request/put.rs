@@ -200,7 +200,7 @@ async fn coordinate_somewhere(
     let parties = checked.parties()?;
     let way = checked.writer(node, &parties, !may_forward);
     match way.coordinator(|uid| checked.reaches(uid)) {
-        Coordinator::Here => match Box::pin(checked.settle_copy(node)).await {
+        Coordinator::Here => match checked.settle_copy(node).await {
             Ok(()) => coordinate_here(node, checked, parties).await,
             // Another replica may hold what this one cannot say it covers.
             Err(_) if may_forward => Box::pin(forward(node, &checked, request, &parties)).await,

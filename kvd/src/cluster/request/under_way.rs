@@ -12,6 +12,7 @@ use crate::dynamo::history::Coverage;
 use crate::dynamo::node::Uid;
 use crate::dynamo::object::{Object, Rank};
 use crate::dynamo::preference::Parties;
+use crate::dynamo::small::SmallMap;
 use crate::dynamo::version::Dot;
 use crate::dynamo::write::{Write, WriteStep};
 use crate::errors::{self, Failure, Unmet};
@@ -20,7 +21,7 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt, Shared};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use proto::v1::{self, Outcome, ReplicaAnswer, WriteReply, replica_answer};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -83,24 +84,25 @@ pub(super) struct Put {
     /// Of an addition, as far as this node knows.
     sum: Option<i64>,
     sent: BTreeSet<Uid>,
-    heard: BTreeMap<Uid, (Duration, Option<String>)>,
+    heard: SmallMap<Uid, (Duration, Option<String>)>,
     /// A replica that knows more of the layout.
     stale: Option<Uid>,
 }
 
 impl Put {
+    /// Boxed: it is large, and is handed from future to future.
     pub(super) fn new(
         node: &Arc<Node>,
         checked: Checked,
         parties: Parties,
         write: Write,
         object: (Bytes, u32),
-    ) -> Self {
+    ) -> Box<Self> {
         let (known, homes) = (checked.known(&parties), parties.homes);
-        let (under_way, heard) = (FuturesUnordered::new(), BTreeMap::new());
+        let (under_way, heard) = (FuturesUnordered::new(), SmallMap::new());
         let (sent, stale, node) = (BTreeSet::new(), None, Arc::clone(node));
         let outranked_by = None;
-        Self {
+        Box::new(Self {
             node,
             checked,
             homes,
@@ -113,27 +115,27 @@ impl Put {
             sent,
             heard,
             stale,
-        }
+        })
     }
 
     /// Sees a write through that is made here, from where it set out.
-    pub(super) async fn see_through(
+    pub(super) fn see_through(
         node: &Arc<Node>,
         (checked, parties): (Checked, Parties),
         (write, steps): (Write, Vec<WriteStep>),
         prepared: Prepared,
         own_disk: OwnDisk,
-    ) -> Result<WriteReply, Failure> {
+    ) -> impl Future<Output = Result<WriteReply, Failure>> {
         let object = (prepared.encoded, prepared.siblings);
         let mut put = Self::new(node, checked, parties, write, object);
         (put.outranked_by, put.sum) = (prepared.outranked_by, prepared.sum);
-        put.conclude(steps, own_disk, prepared.dot).await
+        put.conclude(steps, own_disk, prepared.dot)
     }
 
     /// Sees it through to the answer, which comes when W have it on disk; the remaining replicas get it
     /// behind that.
     async fn conclude(
-        mut self,
+        mut self: Box<Self>,
         mut steps: Vec<WriteStep>,
         own_disk: OwnDisk,
         dot: Dot,
@@ -167,7 +169,7 @@ impl Put {
     /// The disk of this node did not make it in time. It may yet: then the write is kept for all the
     /// others, to whom the `first` steps would have sent it.
     pub(super) fn disk_was_late(
-        mut self,
+        mut self: Box<Self>,
         prepared: Answer<Prepared>,
         first: Vec<WriteStep>,
     ) -> Failure {
@@ -279,7 +281,7 @@ impl Put {
     }
 
     /// The remaining replicas get it too.
-    fn finish_behind_the_answer(mut self) {
+    fn finish_behind_the_answer(mut self: Box<Self>) {
         if self.write.is_over() {
             return;
         }
@@ -297,7 +299,11 @@ impl Put {
         });
     }
 
-    fn keep_hints_once_made(mut self, prepared: Answer<Prepared>, first: Vec<WriteStep>) {
+    fn keep_hints_once_made(
+        mut self: Box<Self>,
+        prepared: Answer<Prepared>,
+        first: Vec<WriteStep>,
+    ) {
         let node = Arc::clone(&self.node);
         node.spawn_here(async move {
             let Ok(Ok(made)) = prepared.await else { return };

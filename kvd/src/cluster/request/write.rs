@@ -340,7 +340,7 @@ impl Checked {
     pub(super) async fn settle_copy(&self, node: &Arc<Node>) -> Result<(), Failure> {
         if self.is_blind_delete() {
             let until = damaged::patience(self.deadline);
-            damaged::copy(node, &self.key, Lane::Requests, until).await?;
+            Box::pin(damaged::copy(node, &self.key, Lane::Requests, until)).await?;
         }
         Ok(())
     }
