@@ -33,15 +33,15 @@ pub(super) struct Keys {
 
 /// The filter that is to follow.
 enum Next {
-    /// It is begun after so many more keys.
-    Later(usize),
+    /// The last one was made for so many keys, and so many were added since: others may have gone meanwhile.
+    Later { made_for: usize, added: usize },
     /// It has the keys up to this one, and all that were added since it was begun.
-    Begun { filter: Arc<SharedFilter>, through: Option<Vec<u8>> },
+    Begun { filter: Arc<SharedFilter>, made_for: usize, through: Option<Vec<u8>> },
 }
 
 impl Default for Next {
     fn default() -> Self {
-        Self::Later(0)
+        Self::Later { made_for: 0, added: 0 }
     }
 }
 
@@ -61,7 +61,7 @@ impl Keys {
         let hash = hash(key);
         let is_new = self.filter.load().as_ref().is_some_and(|filter| filter.add(hash));
         match &mut *lock(&self.next) {
-            Next::Later(keys) => *keys = keys.saturating_sub(is_new.into()),
+            Next::Later { added, .. } => *added += usize::from(is_new),
             Next::Begun { filter, .. } => _ = filter.add(hash),
         }
     }
@@ -70,11 +70,12 @@ impl Keys {
     /// this table.
     pub(super) fn read_on(&self, table: &OpenTable, brought: usize) -> Result<(), DatabaseError> {
         let (mut next, keys) = (lock(&self.next), table.len()? as usize + brought);
-        if matches!(*next, Next::Later(0)) {
+        // By the table too: to a filter that is overfull no key seems new.
+        if matches!(*next, Next::Later { made_for, added } if added.max(keys / 2) >= made_for) {
             let filter = Arc::new(SharedFilter::new(keys, self.bytes_max));
-            *next = Next::Begun { filter, through: None };
+            *next = Next::Begun { filter, made_for: keys, through: None };
         }
-        let Next::Begun { filter, through } = &mut *next else { return Ok(()) };
+        let Next::Begun { filter, made_for, through } = &mut *next else { return Ok(()) };
         let start = through.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
         for (read, entry) in table.range::<&[u8]>((start, Bound::Unbounded))?.enumerate() {
             let (key, value) = entry?;
@@ -88,7 +89,7 @@ impl Keys {
             }
         }
         self.filter.store(Some(Arc::clone(filter)));
-        *next = Next::Later(keys);
+        *next = Next::Later { made_for: *made_for, added: 0 };
         Ok(())
     }
 }

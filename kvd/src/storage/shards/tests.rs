@@ -240,11 +240,25 @@ fn the_filter_of_a_growing_table_has_all_its_keys_and_few_others() {
             assert!(model.shards.record(Space::Records, key).unwrap().is_some());
         }
     }
+    tells_most_new_keys(&model);
+}
+
+#[test]
+fn a_filter_that_a_flood_of_keys_has_filled_is_made_anew() {
+    let mut model = Model::new();
+    model.make(Step::Reopen);
+    for keys in [0..20, KEYS..20_000, 0..6000] {
+        model.bring_in(keys.map(|key| (key, Some(9))), None);
+    }
+    tells_most_new_keys(&model);
+}
+
+fn tells_most_new_keys(model: &Model) {
     let seems_there = |key: &Bytes| {
         let filter = model.shards.shard(shard_of(Space::Records, key)).keys.filter();
         filter.unwrap().may_have(run::hash(key))
     };
-    let wrongly = (10_000..11_000).map(stored_key).filter(seems_there).count();
+    let wrongly = (50_000..51_000).map(stored_key).filter(seems_there).count();
     assert!(wrongly < 150, "{wrongly} of 1,000");
 }
 
