@@ -507,6 +507,14 @@ pub fn forward_failed(verb: &str, key: &[u8], why: &[String], sent: bool) -> Fai
     if sent { in_doubt(detail) } else { not_applied(detail) }
 }
 
+/// A write changes nothing as the key is now, but a replica that did not answer may make it later.
+pub fn still_held(key: &[u8]) -> Failure {
+    let what = format!("this write of {} was not made so far", key_text(key));
+    let why =
+        "the replica it was given to did not answer, and may make it once the key has changed";
+    in_doubt(failure(ErrorCode::QuorumUnmet, what, why))
+}
+
 /// A forwarded write arrived at a node that is no replica of its key: the layouts differ.
 pub fn layout_stale() -> Failure {
     not_applied(failure(

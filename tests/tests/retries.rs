@@ -68,6 +68,31 @@ fn what_was_forwarded_to_a_frozen_replica_is_not_said_to_be_unapplied() {
 }
 
 #[test]
+fn who_was_refused_a_lock_does_not_get_it_when_a_frozen_replica_wakes() {
+    let cluster = with_locks();
+    let node = &cluster.nodes[0].address;
+    let all = |method, headers: &[(&str, &str)], timeout| -> Vec<u16> {
+        let one = |key| {
+            let path = format!("/v1/kv/locks/{key}?timeout={timeout}");
+            ask(node, (method, &path), headers, b"").status
+        };
+        std::thread::scope(|scope| {
+            let all: Vec<_> = (0..12).map(|key| scope.spawn(move || one(key))).collect();
+            all.into_iter().map(|it| it.join().unwrap()).collect()
+        })
+    };
+    assert_eq!(all("PUT", &[], "30s"), [204; 12]);
+    cluster.nodes[1].signal(Signal::STOP);
+    let refused = all("PUT", &[("if-none-match", "*")], "2s");
+    eventually("the locks to be freed", || (all("DELETE", &[], "5s") == [204; 12]).then_some(()));
+    cluster.nodes[1].signal(Signal::CONT);
+    (0..3).for_each(|via| cluster.wait_until_up(via, &["n1", "n2", "n3"]));
+    for (refused, found) in refused.into_iter().zip(all("GET", &[], "30s")) {
+        assert!(refused == 504 || found == 404, "answered {refused}, and then a get {found}");
+    }
+}
+
+#[test]
 fn an_addition_counts_once_at_every_replica_that_was_sent_it() {
     let cluster = Cluster::start(3);
     ok(cluster.kvctl(&["keyspaces", "create", "all", "--w", "3"]));

@@ -209,7 +209,12 @@ async fn write_somewhere(
         decide(node, &mut turn, &key, change, Wanted::Majority, (started, until)).await
     };
     let in_doubt = |failure| if is_in_doubt { errors::in_doubt(failure) } else { failure };
-    reply(&cluster, &key, decided.await.map_err(in_doubt)?, node)
+    let decided = decided.await.map_err(in_doubt)?;
+    // What changed nothing has left no trace, and keeps nobody from making it once the key is otherwise.
+    if is_in_doubt && matches!(decided.done, Done::Otherwise | Done::NoNumber | Done::Read) {
+        return Err(errors::still_held(key.bytes()));
+    }
+    reply(&cluster, &key, decided, node)
 }
 
 /// Whether what one replica refused another may take.
