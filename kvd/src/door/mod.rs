@@ -46,7 +46,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::either::Either;
 
 /// What a node says first on a connection that is to be a link, and is answered. No HTTP begins so, and no TLS: a
-/// kvd that knows no links but those of gRPC takes it for bad HTTP, and says so.
+/// kvd that knows no links but those of gRPC answers in HTTP, and is known by that.
 pub const LINK_GREETING: &[u8] = b"\0kvd link 1\n";
 
 /// A TLS handshake has to be over after so long.

@@ -123,7 +123,8 @@ pub fn split(stream: Box<dyn Stream>, heard: &[u8]) -> (Reader, Writer) {
 }
 
 impl Reader {
-    /// Hears the greeting; `false`: this is something else. Its first byte decides.
+    /// Hears the greeting; `false`: this is something else. HTTP/2 begins with the same byte, and says more
+    /// than a greeting is long.
     pub async fn greeted(&mut self) -> Result<bool, Ended> {
         loop {
             match self.heard.first() {
