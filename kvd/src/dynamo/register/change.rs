@@ -104,6 +104,19 @@ impl Change {
         ballot: Ballot,
         checksum: impl Fn(&[u8]) -> u32,
     ) -> (Register, Done) {
+        self.apply_after(None, there, ballot, checksum)
+    }
+
+    /// The same for a proposer that has tried before, to follow the request it was `sent_after`: a register that still
+    /// knows that one cannot have forgotten this. Else on a key that many have written every round that met another
+    /// would end as unknown.
+    pub fn apply_after(
+        &self,
+        sent_after: Option<RequestId>,
+        there: &Register,
+        ballot: Ballot,
+        checksum: impl Fn(&[u8]) -> u32,
+    ) -> (Register, Done) {
         let same = |done| (there.proposed(ballot), done);
         let write = |record: Record| {
             let next = there.written(record, ballot);
@@ -116,7 +129,8 @@ impl Change {
         if there.knows(self.request) {
             return same(Done::Written(there.name_of(self.request)));
         }
-        if self.is_retry && there.has_forgotten() {
+        let would_know = sent_after.is_some_and(|before| there.knows_all_after(before));
+        if self.is_retry && there.has_forgotten() && !would_know {
             return same(Done::Forgotten);
         }
         if !self.condition.holds(there) {

@@ -26,6 +26,11 @@ pub(super) fn know(clients: &Clients, request: RequestId) -> bool {
     entries(clients).any(|(known, last)| known == client && number <= last)
 }
 
+/// Whether this very request is still there, and so is each client that has written since.
+pub(super) fn reach_back_to(clients: &Clients, request: RequestId) -> bool {
+    entries(clients).any(|entry| entry == parts_of(request))
+}
+
 /// The same clients once this request was carried out.
 pub(super) fn after(clients: &Clients, request: RequestId) -> Clients {
     let (client, number) = parts_of(request);

@@ -174,6 +174,16 @@ impl Register {
         self.0.clock().upto().len() >= CLIENTS_MAX
     }
 
+    /// The request that made it what it is.
+    pub fn last_request(&self) -> Option<RequestId> {
+        self.0.siblings().values().next().map(|record| record.request)
+    }
+
+    /// Whether it knows all requests that were carried out after this one.
+    pub fn knows_all_after(&self, request: RequestId) -> bool {
+        clients::reach_back_to(self.0.clock().upto(), request)
+    }
+
     /// The same under another ballot.
     pub fn proposed(&self, ballot: Ballot) -> Self {
         match (self.name(), self.0.siblings().values().next()) {

@@ -524,3 +524,24 @@ fn of_requests_with_random_ids_the_last_ones_are_remembered() {
     let known: Vec<u64> = (1..=2000).filter(|time| register.knows(id(*time))).collect();
     assert_eq!(known, Vec::from_iter(1001 - CLIENTS_MAX as u64..=1000));
 }
+
+#[test]
+fn a_second_round_is_unknown_only_if_the_first_may_have_been_forgotten() {
+    let add = |client: u64, is_retry| {
+        let request = RequestId(u128::from(client) << 64);
+        Change { request, is_retry, condition: Condition::None, what: What::More(1) }
+    };
+    let at = |time| Ballot { time, tag: 1 };
+    let write = |there: Register, client| add(client, false).apply(&there, at(client), |_| 0).0;
+    let before = (1..100).fold(Register::default(), write);
+    for others in 0..2 * CLIENTS_MAX as u64 {
+        // The first round was decided, or it was not.
+        for first in [100, 101] {
+            let there = (first..101 + others).fold(before.clone(), write);
+            match add(100, true).apply_after(before.last_request(), &there, at(999), |_| 0) {
+                (_, Done::Forgotten) => assert!(others >= CLIENTS_MAX as u64),
+                (next, _) => assert_eq!(change::number(&next), Some(100 + others as i64)),
+            }
+        }
+    }
+}

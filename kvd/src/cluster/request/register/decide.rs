@@ -11,7 +11,7 @@ use crate::cluster::replica::{is_of_layout, merge_here, merge_on};
 use crate::cluster::request::hedge_after;
 use crate::cluster::request::rank;
 use crate::dynamo::key::Key;
-use crate::dynamo::node::Uid;
+use crate::dynamo::node::{RequestId, Uid};
 use crate::dynamo::preference::{self, Parties};
 use crate::dynamo::register::change::{Change, Done};
 use crate::dynamo::register::round::{Round, Stand};
@@ -59,7 +59,7 @@ pub(super) async fn decide(
     (started, until): (Instant, Instant),
 ) -> Result<Decided, Failure> {
     let (mut above, mut pause) = (Ballot::default(), Duration::from_millis(1));
-    let mut was_sent = false;
+    let (mut was_sent, mut sent_after) = (false, None);
     loop {
         let cluster = node.cluster()?;
         let parties = preference::parties(&cluster.history, key.keyspace(), key.token(), None);
@@ -91,7 +91,7 @@ pub(super) async fn decide(
             stale: None,
             until,
         };
-        match attempt.run(&change, &wanted).await {
+        match attempt.run(&change, &wanted, &mut sent_after).await {
             Ok(decided) => {
                 **turn = attempt.last(&decided).map(Box::new);
                 attempt.tell(&decided);
@@ -140,8 +140,14 @@ struct Attempt<'a> {
 type Answered = (Uid, Result<Result<Told, Refused>, CallError>);
 
 impl Attempt<'_> {
-    /// What was decided; or else whether anything was sent that somebody may have taken.
-    async fn run(&mut self, change: &Change, wanted: &Wanted) -> Result<Decided, bool> {
+    /// What was decided; or else whether anything was sent that somebody may have taken. `sent_after`: the
+    /// request that the change was last proposed to follow.
+    async fn run(
+        &mut self,
+        change: &Change,
+        wanted: &Wanted,
+        sent_after: &mut Option<RequestId>,
+    ) -> Result<Decided, bool> {
         let all = matches!(wanted, Wanted::All);
         let was_promised = !self.promises.is_empty();
         if !was_promised {
@@ -153,7 +159,7 @@ impl Attempt<'_> {
         }
         let (there, is_decided) = self.round.there();
         let checksum = |value: &[u8]| value_checksum(self.key.bytes(), Some(value));
-        let (next, done) = change.apply(&there, self.ballot, checksum);
+        let (next, done) = change.apply_after(*sent_after, &there, self.ballot, checksum);
         let is_same = next.name() == there.name();
         if is_same && was_promised {
             return Err(false); // whether somebody else has come in between shows only who asks
@@ -163,6 +169,9 @@ impl Attempt<'_> {
             let holders: Vec<Uid> = self.promises.keys().copied().filter(has).collect();
             let behind = self.homes_without(&holders);
             return Ok(Decided { register: there, done, holders, behind });
+        }
+        if !is_same {
+            *sent_after = there.last_request();
         }
         let promisers = self.round.propose();
         let behind = self.homes_without(&promisers);
