@@ -2,8 +2,7 @@
 //! the greater share of a core that both want: however many clients there are and whatever they do,
 //! a node hears its peers and answers them. On the same threads, under overload, acknowledgements of
 //! replicas came too late by the thousand for requests that had been accepted. The price is that a
-//! request crosses to the other threads and back where it asks a replica: a tenth more processor time
-//! for a get.
+//! request crosses to the other threads and back where it asks a replica.
 
 use rustix::process::{getpriority_process, setpriority_process};
 use std::cell::Cell;

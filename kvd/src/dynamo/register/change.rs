@@ -58,6 +58,14 @@ pub enum Done {
     Forgotten,
 }
 
+impl Done {
+    /// Whether another try of the same write may still be made once the key has changed: a request that wrote
+    /// nothing is not remembered. `Forgotten` tells the client as much by itself.
+    pub fn leaves_other_tries_open(&self) -> bool {
+        matches!(self, Self::Read | Self::Otherwise | Self::NoNumber)
+    }
+}
+
 /// A value that is there for so long says so where others say until when, as if it were in a far future: no clock
 /// takes it for over, and what ends is found in one place.
 const FOR_SO_LONG: u64 = 1 << 62;

@@ -73,7 +73,7 @@ impl Writer {
                 group.drain(..).for_each(refuse);
                 continue;
             }
-            let mut batch = Batch { log: buffer.emptied(), ..Batch::default() };
+            let mut batch = Batch { log: buffer, ..Batch::default() };
             let mut has_gained = false;
             let outcome = match catch_unwind(AssertUnwindSafe(|| {
                 has_gained = self.gather(&store, (&mut group, &mut waiting), &mut batch)?;
@@ -82,7 +82,7 @@ impl Writer {
                 Ok(outcome) => outcome,
                 Err(_) => Err(store.stop(&"the writer panicked")),
             };
-            buffer = batch.log;
+            buffer = batch.log.emptied();
             if waiting.is_empty() && !has_gained {
                 self.linger = Duration::ZERO; // all who write were in this group
             }

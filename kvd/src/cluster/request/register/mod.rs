@@ -169,7 +169,7 @@ pub async fn write(
 ) -> Result<WriteReply, Failure> {
     let request = write.settle_id()?;
     write_somewhere(node, (&write, request), may_forward, started).await.map_err(|failure| {
-        errors::to_be_repeated(failure, write.context(), request.0.to_be_bytes().to_vec().into())
+        errors::to_be_repeated(failure, write.context(), request.to_bytes().to_vec().into())
     })
 }
 
@@ -210,8 +210,7 @@ async fn write_somewhere(
     };
     let in_doubt = |failure| if is_in_doubt { errors::in_doubt(failure) } else { failure };
     let decided = decided.await.map_err(in_doubt)?;
-    // What changed nothing has left no trace, and keeps nobody from making it once the key is otherwise.
-    if is_in_doubt && matches!(decided.done, Done::Otherwise | Done::NoNumber | Done::Read) {
+    if is_in_doubt && decided.done.leaves_other_tries_open() {
         return Err(errors::still_held(key.bytes()));
     }
     reply(&cluster, &key, decided, node)
