@@ -2,21 +2,19 @@
 //!
 //! `cargo build --release --workspace && cargo bench -p tests --bench growth`
 //!
-//! `KVD_BENCH_KEYS` says how many keys there are in the end (1,000,000 unless it says); a tenth of them is
-//! what it is compared with. The columns that hold on a shared machine are ratios: of the line for all keys
-//! to that for a tenth.
+//! `KVD_BENCH_KEYS` says how many keys there are in the end (1,000,000 unless it says). A second cluster with a
+//! tenth of them takes turns with the first: what holds on a shared machine are the ratios of the two.
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 use bytes::Bytes;
 use proto::client::Client;
 use proto::v1::{GetRequest, PutRequest};
-use std::io::Read;
-use std::path::Path;
+use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
-use tests::measure::{Used, key, machine, memory_kib, number_from_env, quantile_ms};
-use tests::process::Cluster;
+use std::time::Instant;
+use tests::measure::{Line, key, machine, number_from_env, warm};
+use tests::process::{Cluster, own_address};
 use tests::random_bytes;
 use tests::rng::Rng;
 
@@ -29,85 +27,92 @@ const TIMEOUT_MS: u32 = 60_000;
 /// Gets of a line.
 const GETS: u64 = 200_000;
 
-#[derive(Clone, Copy, PartialEq)]
+const TURNS: u64 = 20;
+
+#[derive(Clone, Copy)]
 enum Op {
     /// Of a new key.
     Put,
     /// Of a key that is there, by who saw the value before.
     Overwrite,
-    Get,
-}
-
-fn on_disk(dir: &Path) -> u64 {
-    use std::os::unix::fs::MetadataExt;
-    let files = std::fs::read_dir(dir).unwrap().filter_map(Result::ok);
-    let files = files.filter(|file| file.file_name() != "reserve");
-    files.filter_map(|file| Some(file.metadata().ok()?.blocks() * 512)).sum()
-}
-
-/// Reads what the nodes have stored, so that the system has it in memory as far as there is room: it may have
-/// been given back since it was written, and then a get would be a measure of the disk.
-fn warm(cluster: &Cluster) {
-    let mut piece = vec![0; 2 << 20];
-    for node in &cluster.nodes {
-        for file in std::fs::read_dir(node.data_dir.join("store")).unwrap().filter_map(Result::ok) {
-            if let Ok(mut file) = std::fs::File::open(file.path()) {
-                // As nodes do, or what is written there later costs more.
-                #[cfg(target_os = "linux")]
-                rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::Random).unwrap();
-                while file.read(&mut piece).unwrap() > 0 {}
-            }
-        }
-    }
+    /// Of one of the first so many keys.
+    Get(u64),
 }
 
 /// The keys there are, and what was last seen of each.
 struct Keys {
     there: AtomicU64,
+    /// Each client of each turn has its own: else a turn would ask for what the last left in the caches.
+    seeds: AtomicU64,
     contexts: Vec<std::sync::Mutex<Bytes>>,
 }
 
 struct Bench {
     cluster: Cluster,
-    clients: Vec<Client>,
     keys: Arc<Keys>,
 }
 
 impl Bench {
-    /// Asks `count` times; prints a line.
-    fn run(&self, what: &str, op: Op, count: u64) {
-        let (before, started) = (Used::by(&self.cluster), Instant::now());
-        let left = Arc::new(AtomicU64::new(count));
-        let mut latencies = self.cluster.block_on(async {
-            let workers: Vec<_> = (0..AT_ONCE)
-                .map(|at| {
-                    let client = self.clients[at as usize % self.clients.len()].clone();
-                    let (keys, left) = (Arc::clone(&self.keys), Arc::clone(&left));
-                    tokio::spawn(work(client, op, keys, left, Rng::new(at + 1)))
-                })
-                .collect();
-            let mut all = Vec::new();
-            for worker in workers {
-                all.extend(worker.await.unwrap());
-            }
-            all
+    /// A cluster that is to have up to so many keys.
+    fn start(keys: u64) -> Self {
+        let cluster = Cluster::start_with(3, |node| {
+            own_address(node);
+            node.cache_mib = 256; // as it is unless set
         });
-        let (took, after) = (started.elapsed(), Used::by(&self.cluster));
-        latencies.sort_unstable();
-        let there = self.keys.there.load(Ordering::Relaxed);
-        let room: u64 =
-            self.cluster.nodes.iter().map(|node| on_disk(&node.data_dir.join("store"))).sum();
-        println!(
-            "{what:<28} {:>8.0} {:>9.1} {:>9.1} {:>11.1} {:>13} {:>12.2} {:>9}",
-            count as f64 / took.as_secs_f64(),
-            quantile_ms(&latencies, 0.99),
-            quantile_ms(&latencies, 1.0),
-            (after.cpu_us - before.cpu_us) as f64 / count as f64,
-            (after.written_bytes - before.written_bytes) / count,
-            room as f64 / (there * 3 * VALUE_BYTES as u64) as f64,
-            self.cluster.nodes.iter().map(|node| memory_kib(node.pid()).1 / 1024).max().unwrap(),
-        );
+        let contexts = (0..keys).map(|_| std::sync::Mutex::default()).collect();
+        let keys = Arc::new(Keys { there: 0.into(), seeds: 1.into(), contexts });
+        Self { cluster, keys }
     }
+
+    /// Asks `count` times.
+    fn turn(&self, line: &mut Line<'_>, (op, count): (Op, u64)) {
+        let left = Arc::new(AtomicU64::new(count));
+        // Each time: clients that are left waiting answer no pings.
+        let clients = [0, 1, 2].map(|at| self.cluster.client(at));
+        let worker = |at: u64| {
+            let client = clients[at as usize % clients.len()].clone();
+            let rng = Rng::new(self.keys.seeds.fetch_add(1, Ordering::Relaxed));
+            tokio::spawn(work(client, op, Arc::clone(&self.keys), Arc::clone(&left), rng))
+        };
+        let all = async { futures_util::future::try_join_all((0..AT_ONCE).map(worker)).await };
+        line.turn(count, || self.cluster.block_on(all).unwrap().concat());
+    }
+
+    /// The same without a pause; prints a line.
+    fn run(&self, what: &str, asked: (Op, u64)) {
+        let mut line = Line::begin(&self.cluster);
+        self.turn(&mut line, asked);
+        line.print(what);
+    }
+
+    /// What the disks hold for each byte of values, in files whose names begin so.
+    fn room(&self, kind: &str) -> f64 {
+        let stores = self.cluster.nodes.iter().map(|node| node.data_dir.join("store"));
+        let files = stores.flat_map(|store| std::fs::read_dir(store).unwrap().flatten());
+        let files = files.filter(|file| file.file_name().to_string_lossy().starts_with(kind));
+        let bytes: u64 = files.filter_map(|file| Some(file.metadata().ok()?.blocks() * 512)).sum();
+        bytes as f64 / (self.keys.there.load(Ordering::Relaxed) * 3 * VALUE_BYTES as u64) as f64
+    }
+
+    fn print_room(&self) {
+        let [log, spare, database] = ["log", "spare", "shard"].map(|kind| self.room(kind));
+        let all = log + spare + database;
+        println!("    room {all:.2}: log {log:.2}, spare {spare:.2}, database {database:.2}");
+    }
+}
+
+/// Has the cluster with few keys and that with many asked in turns, and prints both and their ratio.
+fn compare(what: &str, both: [(&Bench, Op, u64); 2]) {
+    let mut lines = Line::begin_both(both.map(|(bench, ..)| &bench.cluster));
+    for _ in 0..TURNS {
+        for ((bench, op, count), line) in both.into_iter().zip(&mut lines) {
+            if let Op::Get(_) = op {
+                warm(&bench.cluster); // each time: some systems take back pages all the while
+            }
+            bench.turn(line, (op, count / TURNS));
+        }
+    }
+    Line::print_both(lines, what);
 }
 
 async fn work(
@@ -123,11 +128,12 @@ async fn work(
     while left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok() {
         let i = match op {
             Op::Put => keys.there.fetch_add(1, Ordering::Relaxed),
-            _ => rng.below(keys.there.load(Ordering::Relaxed) as usize) as u64,
+            Op::Get(among) => rng.below(among as usize) as u64,
+            Op::Overwrite => rng.below(keys.there.load(Ordering::Relaxed) as usize) as u64,
         };
         let seen = || keys.contexts[i as usize].lock().unwrap();
         let started = Instant::now();
-        if op == Op::Get {
+        if let Op::Get(_) = op {
             let got = kv.get(GetRequest { key: key(i), ..Default::default() }).await.unwrap();
             assert!(!got.get_ref().siblings.is_empty());
         } else {
@@ -149,31 +155,21 @@ async fn work(
 
 fn main() {
     let all = number_from_env("KVD_BENCH_KEYS", 1_000_000);
-    let (tenth, window) = (all / 10, all / 10);
-    println!("{}\n", machine());
-    println!(
-        "                                ops/s    p99 ms    max ms   CPU us/op   written B/op   disk/values   MiB each"
-    );
-    let cluster = Cluster::start_with(3, |node| node.cache_mib = 256); // as it is unless set
-    let clients = (0..3).map(|at| cluster.client(at)).collect();
-    let contexts = (0..all + window).map(|_| std::sync::Mutex::default()).collect();
-    let keys = Arc::new(Keys { there: AtomicU64::new(0), contexts });
-    let mut bench = Bench { cluster, clients, keys };
-    let named = |what: &str, keys: u64| format!("{what}, {keys} keys");
-    bench.run(&named("new keys up to", tenth / 2), Op::Put, tenth / 2);
-    bench.run(&named("new keys", tenth), Op::Put, window);
-    warm(&bench.cluster);
-    bench.run(&named("get", tenth), Op::Get, GETS);
-    bench.run(&named("overwrite", tenth), Op::Overwrite, 2 * tenth);
-    let there = bench.keys.there.load(Ordering::Relaxed);
-    bench.run(&named("new keys up to", all - window / 2), Op::Put, all - window / 2 - there);
-    bench.run(&named("new keys", all), Op::Put, window);
-    std::thread::sleep(Duration::from_secs(5)); // what is put off is no cost of a get
-    warm(&bench.cluster);
-    bench.run(&named("get", all), Op::Get, GETS);
-    bench.run(&named("overwrite", all), Op::Overwrite, all);
-    bench.run(&named("overwrite again", all), Op::Overwrite, all / 2);
-    let node = &mut bench.cluster.nodes[0];
+    let (tenth, third) = (all / 10, all / 3 / TURNS * TURNS);
+    println!("{}\n\n{}", machine(), Line::HEAD);
+    let mut many = Bench::start(all);
+    many.run(&format!("new keys up to {}", all - third), (Op::Put, all - third));
+    let few = Bench::start(2 * tenth);
+    few.run(&format!("new keys up to {}", tenth / 2), (Op::Put, tenth / 2));
+    compare("new keys", [(&few, Op::Put, tenth), (&many, Op::Put, third)]);
+    many.print_room();
+    compare("get", [(&few, Op::Get(tenth), GETS), (&many, Op::Get(all), GETS)]);
+    drop(few);
+    for count in [all, all / 4, all / 4] {
+        many.run(&format!("overwrite {count}"), (Op::Overwrite, count));
+        many.print_room();
+    }
+    let node = &mut many.cluster.nodes[0];
     node.kill();
     let started = Instant::now();
     node.start();

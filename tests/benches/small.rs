@@ -3,8 +3,8 @@
 //!
 //! `cargo build --release --workspace && cargo bench -p tests --bench small`
 //!
-//! `KVD_BENCH_KEYS` says how many there are in the end (10,000,000 unless it says); a tenth of them is what it is
-//! compared with.
+//! `KVD_BENCH_KEYS` says how many there are in the end (10,000,000 unless it says). A second node with a tenth of
+//! them takes turns with the first: what holds on a shared machine are the ratios of the two.
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 use bytes::Bytes;
@@ -12,8 +12,8 @@ use futures_util::stream::{self, StreamExt};
 use proto::client::Client;
 use proto::v1::{GetRequest, PutManyRequest, PutRequest, put_outcome};
 use std::ops::Range;
-use std::time::{Duration, Instant};
-use tests::measure::{Used, key, machine, memory_kib, number_from_env, quantile_ms};
+use std::time::Instant;
+use tests::measure::{Line, key, machine, number_from_env, warm};
 use tests::process::Cluster;
 use tests::random_bytes;
 use tests::rng::Rng;
@@ -21,7 +21,8 @@ use tests::rng::Rng;
 const VALUE_BYTES: usize = 100;
 const TOGETHER: u64 = 256;
 const BATCHES_AT_ONCE: usize = 8;
-const GETS: usize = 200_000;
+const TURNS: u64 = 10;
+const GETS_A_TURN: u64 = 10_000;
 const GETS_AT_ONCE: usize = 64;
 
 async fn put(client: &Client, keys: Range<u64>, value: &Bytes) {
@@ -33,63 +34,72 @@ async fn put(client: &Client, keys: Range<u64>, value: &Bytes) {
     assert!(outcomes.iter().all(is_stored));
 }
 
-/// Does something to so many keys, and prints a line.
-fn measure(cluster: &Cluster, what: &str, count: u64, work: impl FnOnce() -> Vec<u64>) {
-    let (before, started) = (Used::by(cluster), Instant::now());
-    let mut latencies_us = work();
-    let (took, after) = (started.elapsed(), Used::by(cluster));
-    latencies_us.sort_unstable();
-    println!(
-        "{what:<26} {:>8.0} {:>8.1} {:>9.0} {:>8.1} {:>9.0} {:>6}",
-        count as f64 / took.as_secs_f64(),
-        (after.cpu_us - before.cpu_us) as f64 / count as f64,
-        (after.written_bytes - before.written_bytes) as f64 / count as f64,
-        quantile_ms(&latencies_us, 0.99),
-        quantile_ms(&latencies_us, 1.0),
-        memory_kib(cluster.nodes[0].pid()).1 / 1024,
-    );
+/// A node that is to have so many `keys`.
+struct Bench {
+    cluster: Cluster,
+    keys: u64,
+}
+
+impl Bench {
+    /// Starts it, and puts two thirds of its keys. The last third is what is compared.
+    fn start(keys: u64) -> Self {
+        let cluster = Cluster::start_with(1, |node| node.cache_mib = 256); // as it is unless set
+        let bench = Self { cluster, keys };
+        let mut line = Line::begin(&bench.cluster);
+        bench.put(&mut line, 0..bench.keys_before(0));
+        line.print(&format!("put, up to {}", bench.keys_before(0)));
+        bench
+    }
+
+    fn keys_before(&self, turn: u64) -> u64 {
+        self.keys * (2 * TURNS + turn) / (3 * TURNS)
+    }
+
+    fn put(&self, line: &mut Line<'_>, Range { start, end }: Range<u64>) {
+        let client = &self.cluster.client(0); // one that is left waiting answers no pings
+        let value = &Bytes::from(random_bytes(VALUE_BYTES));
+        let batches = stream::iter((start..end).step_by(TOGETHER as usize)).map(|at| async move {
+            let started = Instant::now();
+            put(client, at..end.min(at + TOGETHER), value).await;
+            started.elapsed().as_micros() as u64
+        });
+        let batches = batches.buffer_unordered(BATCHES_AT_ONCE);
+        line.turn(end - start, || self.cluster.block_on(batches.collect()));
+    }
+
+    fn get(&self, line: &mut Line<'_>, turn: u64) {
+        let (client, mut rng) = (self.cluster.client(0), Rng::new(turn + 1));
+        let keys = (0..GETS_A_TURN).map(|_| key(rng.below(self.keys as usize) as u64));
+        let gets = stream::iter(keys).map(|key| async {
+            let (mut kv, started) = (client.kv(), Instant::now());
+            let got = kv.get(GetRequest { key, ..GetRequest::default() }).await.unwrap();
+            assert_eq!(got.get_ref().siblings.len(), 1);
+            started.elapsed().as_micros() as u64
+        });
+        let gets = gets.buffer_unordered(GETS_AT_ONCE);
+        line.turn(GETS_A_TURN, || self.cluster.block_on(gets.collect()));
+    }
+}
+
+/// Has the node with few keys and that with many take turns, and prints both and their ratio.
+fn compare(what: &str, both: [&Bench; 2], take: impl Fn(&Bench, &mut Line<'_>, u64)) {
+    let mut lines = Line::begin_both(both.map(|bench| &bench.cluster));
+    for turn in 0..TURNS {
+        for (bench, line) in both.iter().zip(&mut lines) {
+            warm(&bench.cluster); // each time: some systems take back pages all the while
+            take(bench, line, turn);
+        }
+    }
+    Line::print_both(lines, what);
 }
 
 fn main() {
     let all = number_from_env("KVD_BENCH_KEYS", 10_000_000);
-    println!("{}\n", machine());
-    println!(
-        "{:<26} {:>8} {:>8} {:>9} {:>8} {:>9} {:>6}",
-        "", "a second", "CPU us", "written B", "p99 ms", "longest", "MiB"
-    );
-    let cluster = Cluster::start_with(1, |node| node.cache_mib = 256); // as it is unless set
-    let (client, value) = (cluster.client(0), Bytes::from(random_bytes(VALUE_BYTES)));
-    let puts = |from: u64, to: u64| {
-        measure(&cluster, &format!("put, up to {to}"), to - from, || {
-            let starts = (from..to).step_by(TOGETHER as usize);
-            let (client, value) = (&client, &value);
-            let batches = stream::iter(starts).map(|start| async move {
-                let started = Instant::now();
-                put(client, start..to.min(start + TOGETHER), value).await;
-                started.elapsed().as_micros() as u64
-            });
-            cluster.block_on(batches.buffer_unordered(BATCHES_AT_ONCE).collect())
-        });
-    };
-    let gets = |there: u64| {
-        std::thread::sleep(Duration::from_secs(5)); // what is put off is no cost of a get
-        measure(&cluster, &format!("get, {there} keys"), GETS as u64, || {
-            let mut rng = Rng::new(there);
-            let keys = (0..GETS).map(|_| key(rng.below(there as usize) as u64));
-            let gets = stream::iter(keys).map(|key| async {
-                let (mut kv, started) = (client.kv(), Instant::now());
-                let got = kv.get(GetRequest { key, ..GetRequest::default() }).await.unwrap();
-                assert_eq!(got.get_ref().siblings.len(), 1);
-                started.elapsed().as_micros() as u64
-            });
-            cluster.block_on(gets.buffer_unordered(GETS_AT_ONCE).collect())
-        });
-    };
-    let tenth = all / 10;
-    puts(0, tenth);
-    gets(tenth);
-    puts(tenth, all - tenth);
-    puts(all - tenth, all);
-    gets(all);
+    println!("{}\n\n{}", machine(), Line::HEAD);
+    let (many, few) = (Bench::start(all), Bench::start(all / 10));
+    compare("put", [&few, &many], |bench, line, turn| {
+        bench.put(line, bench.keys_before(turn)..bench.keys_before(turn + 1));
+    });
+    compare("get", [&few, &many], Bench::get);
     println!("\n{}", machine());
 }

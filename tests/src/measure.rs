@@ -1,14 +1,16 @@
-//! What the benchmarks share: keys, a fill, quantiles, and a line about the machine.
+//! What the benchmarks share: keys, a fill, measuring in turns, quantiles, and a line about the machine.
 
-use crate::process::Cluster;
+use crate::process::{Cluster, ok};
 use crate::random_bytes;
 use bytes::Bytes;
 use proto::client::Client;
 use proto::v1::PutRequest;
+use std::io::Read;
 use std::ops::Range;
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 /// Puts of a fill that are under way at once.
 const FILL_AT_ONCE: usize = 64;
@@ -56,6 +58,8 @@ pub struct Used {
     pub cpu_us: u64,
     /// Bytes they had written to a disk, or will have.
     pub written_bytes: u64,
+    /// Bytes they had read from a disk, and not from the system's cache.
+    pub read_bytes: u64,
 }
 
 impl Used {
@@ -67,12 +71,125 @@ impl Used {
         let mut sum = Self::default();
         for pid in cluster.nodes.iter().map(crate::process::Node::pid) {
             let io = std::fs::read_to_string(format!("/proc/{pid}/io")).expect("it runs");
-            let written = io.lines().find_map(|line| line.strip_prefix("write_bytes: "));
-            let written = written.and_then(|written| written.parse::<u64>().ok());
-            sum.written_bytes += written.expect("a number of bytes");
+            let bytes = |name: &str| {
+                let bytes =
+                    io.lines().find_map(|line| line.strip_prefix(name)?.parse::<u64>().ok());
+                bytes.expect("a number of bytes")
+            };
+            sum.written_bytes += bytes("write_bytes: ");
+            sum.read_bytes += bytes("read_bytes: ");
             sum.cpu_us += cpu_us(pid);
         }
         sum
+    }
+}
+
+/// A line of a benchmark's table, while it is measured. Two that are compared take turns: the speed of a shared
+/// machine changes by a third within seconds. What nodes do between their turns counts too, less what idle ones use.
+pub struct Line<'a> {
+    cluster: &'a Cluster,
+    before: Used,
+    began: Instant,
+    idle_us_a_second: f64,
+    took: Duration,
+    keys: u64,
+    latencies_us: Vec<u64>,
+}
+
+impl<'a> Line<'a> {
+    /// The head of the table.
+    pub const HEAD: &'static str = "                              a second    p99 ms    max ms    CPU us written B    read B  most MiB";
+
+    /// Begins to count what these nodes use.
+    pub fn begin(cluster: &'a Cluster) -> Self {
+        Self {
+            cluster,
+            before: Used::by(cluster),
+            began: Instant::now(),
+            idle_us_a_second: 0.0,
+            took: Duration::ZERO,
+            keys: 0,
+            latencies_us: Vec::new(),
+        }
+    }
+
+    /// The same of two clusters that are to take turns, once they have done what they put off.
+    pub fn begin_both(both: [&'a Cluster; 2]) -> [Self; 2] {
+        const WATCHED: Duration = Duration::from_secs(5);
+        both.into_iter().for_each(settle);
+        let before = both.map(|cluster| (cluster, Used::by(cluster).cpu_us));
+        std::thread::sleep(WATCHED);
+        let [one, other] = before.map(|(cluster, before)| Used::by(cluster).cpu_us - before);
+        // The less: one may have made a checkpoint.
+        let idle_us_a_second = one.min(other) as f64 / WATCHED.as_secs_f64();
+        both.map(|cluster| Self { idle_us_a_second, ..Self::begin(cluster) })
+    }
+
+    /// Prints that of a tenth of the keys, that of all, and the ratio of their processor time. What they put off is
+    /// done first, and counts.
+    pub fn print_both([few, many]: [Self; 2], what: &str) {
+        [few.cluster, many.cluster].into_iter().for_each(settle);
+        let few = few.print(&format!("{what}, among a tenth"));
+        println!("    {:.2} times", many.print(&format!("{what}, among all")) / few);
+    }
+
+    /// Has so many `keys` put or read by `work`, which returns how long each request took, microseconds.
+    pub fn turn(&mut self, keys: u64, work: impl FnOnce() -> Vec<u64>) {
+        let started = Instant::now();
+        self.latencies_us.extend(work());
+        self.took += started.elapsed();
+        self.keys += keys;
+    }
+
+    /// Prints it; returns the processor time for a key, microseconds.
+    pub fn print(mut self, what: &str) -> f64 {
+        let (before, after, keys) = (self.before, Used::by(self.cluster), self.keys);
+        let idle_us = self.idle_us_a_second * (self.began.elapsed() - self.took).as_secs_f64();
+        let cpu_us = ((after.cpu_us - before.cpu_us) as f64 - idle_us) / keys as f64;
+        let kib = self.cluster.nodes.iter().map(|node| memory_kib(node.pid()).1).max();
+        self.latencies_us.sort_unstable();
+        println!(
+            "{what:<28} {:>9.0} {:>9.1} {:>9.1} {cpu_us:>9.1} {:>9} {:>9} {:>9}",
+            keys as f64 / self.took.as_secs_f64(),
+            quantile_ms(&self.latencies_us, 0.99),
+            quantile_ms(&self.latencies_us, 1.0),
+            (after.written_bytes - before.written_bytes) / keys,
+            (after.read_bytes - before.read_bytes) / keys,
+            kib.unwrap_or(0) / 1024,
+        );
+        cpu_us
+    }
+}
+
+/// Has the nodes do what they put off, and waits for a second in which they hardly work, two minutes at most.
+pub fn settle(cluster: &Cluster) {
+    const QUIET_US: u64 = 50_000;
+    ok(cluster.kvctl(&["gc", "run"])); // it begins with a checkpoint, and has all runs merged
+    for _ in 0..120 {
+        let before = Used::by(cluster).cpu_us;
+        std::thread::sleep(Duration::from_secs(1));
+        if Used::by(cluster).cpu_us - before <= QUIET_US {
+            return;
+        }
+    }
+    println!("the nodes are still busy after two minutes");
+}
+
+/// Reads what the nodes have stored, so that the system has it in memory as far as there is room: it may have
+/// been given back since it was written, and then a get would be a measure of the disk.
+///
+/// # Panics
+/// If it cannot be read.
+pub fn warm(cluster: &Cluster) {
+    let mut piece = vec![0; 2 << 20];
+    for node in &cluster.nodes {
+        let files = std::fs::read_dir(node.data_dir.join("store")).expect("a node has a store");
+        for mut file in files.filter_map(|file| std::fs::File::open(file.ok()?.path()).ok()) {
+            // As nodes do, or what is written there later costs more.
+            #[cfg(target_os = "linux")]
+            rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::Random).expect("it is a file");
+            while file.read(&mut piece).expect("a file of the store is read") > 0 {}
+        }
     }
 }
 

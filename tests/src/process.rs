@@ -42,6 +42,8 @@ pub struct Node {
     pub cache_mib: u32,
     /// More of its environment: what a test breaks around it.
     pub env: Vec<(&'static str, String)>,
+    /// What is run, if not the `kvd` of this build.
+    pub program: Option<PathBuf>,
     log: PathBuf,
     child: Option<Child>,
 }
@@ -56,6 +58,7 @@ impl Node {
             disk_full_percent: 101,
             cache_mib: 16,
             env: Vec::new(),
+            program: None,
             log: dir.join(format!("{name}.log")),
             child: None,
         }
@@ -102,7 +105,7 @@ impl Node {
     fn spawn(&mut self) {
         assert!(self.child.is_none() || self.has_ended().is_some(), "{} runs already", self.name);
         let log = File::options().create(true).append(true).open(&self.log).expect("a log file");
-        let child = Command::new(binary("kvd"))
+        let child = Command::new(self.program.clone().unwrap_or_else(|| binary("kvd")))
             .args(["--listen", &self.address, "--log", "kvd=debug,info"])
             .arg("--data-dir")
             .arg(&self.data_dir)

@@ -9,8 +9,8 @@
 //! time of all servers for an operation, as a ratio to etcd's in the same run.
 //!
 //! Stores take turns of a second, `KVD_BENCH_SECONDS` each: the speed of a shared machine changes within seconds.
-//! kvd is measured twice. Clients at the address of a node are served by the threads of nodes; those "apart", as
-//! on other machines, by threads of their own.
+//! kvd's clients are at another address than its nodes, as on other machines. `KVD_BENCH_BESIDE` names other builds
+//! of kvd that take turns too, as `PATH` does folders: what a change is worth shows only so.
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 mod connection;
@@ -18,10 +18,11 @@ mod servers;
 
 use bytes::Bytes;
 use connection::Connection;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use tests::load::way::Way;
-use tests::measure::{cpu_us, machine, number_from_env, quantile_ms};
-use tests::process::{Cluster, Node, own_address};
+use tests::measure::{cpu_us, machine, number_from_env, quantile_ms, settle};
+use tests::process::{Cluster, Node, binary, own_address};
 use tests::{eventually, random_bytes};
 
 const AT_ONCE: usize = 64;
@@ -36,7 +37,7 @@ const KEYS: usize = 100;
 
 /// One store with its clients.
 struct Store {
-    name: &'static str,
+    name: String,
     pids: Vec<u32>,
     clients: Vec<Client>,
 }
@@ -126,7 +127,7 @@ impl Store {
     }
 }
 
-async fn kvd(cluster: &Cluster, name: &'static str, by_http: bool) -> Store {
+async fn kvd(cluster: &Cluster, name: &str, by_http: bool) -> Store {
     let (mut clients, mut shared) = (Vec::new(), Vec::new());
     for node in &cluster.nodes {
         let address = [node.address.clone()];
@@ -143,13 +144,24 @@ async fn kvd(cluster: &Cluster, name: &'static str, by_http: bool) -> Store {
         let number = number + if by_http { AT_ONCE } else { 0 };
         clients.push(Client::new(number, Connection::Kvd(Box::new(way))));
     }
+    let name = format!("{name}, {}", if by_http { "HTTP" } else { "gRPC" });
     Store { name, pids: cluster.nodes.iter().map(Node::pid).collect(), clients }
 }
 
 fn main() {
     let turns = number_from_env("KVD_BENCH_SECONDS", 5);
     println!("{}\n", machine());
-    let (cluster, apart) = (Cluster::start(3), Cluster::start_with(3, own_address));
+    let beside = std::env::var_os("KVD_BENCH_BESIDE");
+    let programs = [binary("kvd")].into_iter().chain(beside.iter().flat_map(std::env::split_paths));
+    let start = |program: PathBuf| {
+        let cluster = Cluster::start_with(3, |node| {
+            own_address(node);
+            node.program = Some(program.clone());
+        });
+        settle(&cluster); // new nodes compare their copies at once, and then every ten minutes
+        (cluster, program.file_name().unwrap().display().to_string())
+    };
+    let builds: Vec<_> = programs.map(start).collect();
     let (etcd, redis) = (servers::etcd(), servers::redis());
     for (name, servers) in [("etcd", &etcd), ("Redis", &redis)] {
         match servers {
@@ -160,13 +172,11 @@ fn main() {
     for address in etcd.iter().flat_map(|etcd| &etcd.addresses) {
         eventually("etcd to answer", || std::net::TcpStream::connect(address).ok());
     }
-    cluster.block_on(async {
-        let mut stores = vec![
-            kvd(&cluster, "kvd, gRPC", false).await,
-            kvd(&cluster, "kvd, HTTP", true).await,
-            kvd(&apart, "apart, gRPC", false).await,
-            kvd(&apart, "apart, HTTP", true).await,
-        ];
+    builds[0].0.block_on(async {
+        let mut stores = Vec::new();
+        for (cluster, name) in &builds {
+            stores.extend([kvd(cluster, name, false).await, kvd(cluster, name, true).await]);
+        }
         if let Some(etcd) = &etcd {
             let mut shared = Vec::new();
             for address in &etcd.addresses {
@@ -174,14 +184,14 @@ fn main() {
             }
             let connection = |number: usize| Connection::etcd(&shared[number % 3]);
             let clients = (0..AT_ONCE).map(|it| Client::new(it, connection(it))).collect();
-            stores.push(Store { name: "etcd", pids: etcd.pids(), clients });
+            stores.push(Store { name: "etcd".into(), pids: etcd.pids(), clients });
         }
         if let Some(redis) = &redis {
             let mut clients = Vec::new();
             for number in 0..AT_ONCE {
                 clients.push(Client::new(number, Connection::redis(&redis.addresses).await));
             }
-            stores.push(Store { name: "Redis", pids: redis.pids(), clients });
+            stores.push(Store { name: "Redis".into(), pids: redis.pids(), clients });
         }
         for store in &mut stores {
             store.fill().await;
@@ -191,7 +201,7 @@ fn main() {
         }
         println!("                        per second    p50 ms    p99 ms   CPU us/op   of etcd's");
         for (is_put, at_once) in [(true, AT_ONCE), (false, AT_ONCE), (true, 1), (false, 1)] {
-            let mut lines: Vec<_> = stores.iter().map(|it| (it.name, Measured::default())).collect();
+            let mut lines: Vec<_> = stores.iter().map(|it| (it.name.clone(), Measured::default())).collect();
             for _ in 0..turns {
                 for (store, (_, sum)) in stores.iter_mut().zip(&mut lines) {
                     store.measure(is_put, at_once, sum).await;
