@@ -6,6 +6,7 @@
 //! | `mod` | accepts connections, or refuses them in words |
 //! | `connect_rate` | how often one address may connect |
 //! | `session` | one connection: who it is, and when it has to end |
+//! | `coalesce` | answers of one HTTP/2 connection, sent together |
 //! | `fair_share` | how the node is shared between connections |
 //! | `intake` | which client requests are taken, and how many at once |
 //! | `memory` | memory for what clients send and are sent |
@@ -14,6 +15,7 @@
 //! | `trace` | to which trace of its client a request belongs |
 //! | `slow` | tells of requests that take long |
 
+pub mod coalesce;
 pub mod connect_rate;
 pub mod fair_share;
 pub mod intake;
@@ -26,6 +28,7 @@ pub mod trace;
 
 use crate::clock;
 use crate::tls::Tls;
+use coalesce::Coalesced;
 use connect_rate::ConnectRate;
 use fair_share::FairShare;
 use proto::dial::{PREFACE, sending_away};
@@ -142,7 +145,7 @@ pub struct Door {
 pub type Stream = Either<TcpStream, tokio_rustls::server::TlsStream<TcpStream>>;
 
 /// A connection that was taken in.
-pub type Incoming = Guarded<Stream>;
+pub type Incoming = Coalesced<Guarded<Stream>>;
 
 impl Door {
     /// A door that is not open yet.
@@ -390,7 +393,8 @@ impl Door {
             *tcp = TcpStream::from_std(same)?;
         }
         let in_the_clear = self.tls.is_none().then(|| Arc::clone(&self.log));
-        Ok(Guarded::new(stream, Unread { in_the_clear, links }, session, Box::new(place)))
+        let unread = Unread { in_the_clear, links };
+        Ok(Coalesced::new(Guarded::new(stream, unread, session, Box::new(place))))
     }
 
     fn remember(&self, session: &Arc<Session>) {

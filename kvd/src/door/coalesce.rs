@@ -1,0 +1,190 @@
+//! Small writes of an HTTP/2 connection, sent together. The `h2` crate flushes after every frame of data from 256
+//! bytes on: one or two system calls and packets for each answer, however many are ready.
+//!
+//! So a flush is put off until the thread has seen to the other tasks that are ready. No timer is waited for. The
+//! task that flushed is woken then, and its next read or flush sends it all; HTTP/2 does both whenever it is woken.
+
+use bytes::{Buf, BytesMut};
+use proto::dial::PREFACE;
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::task::{JoinHandle, yield_now};
+use tonic::transport::server::Connected;
+
+/// Bytes that are held back, at most.
+const HELD_BYTES_MAX: usize = 32 * 1024;
+
+/// A longer write is not worth copying.
+const SMALL_BYTES_MAX: usize = 8 * 1024;
+
+/// A connection. One that does not begin as HTTP/2 does is left as it is.
+pub struct Coalesced<S> {
+    stream: S,
+    /// `None`: it has said nothing yet.
+    is_http2: Option<bool>,
+    held: BytesMut,
+    /// Ends when the other tasks have had their turn.
+    others: Option<JoinHandle<()>>,
+    /// Something was written that the stream is still to flush.
+    is_unflushed: bool,
+}
+
+impl<S: AsyncWrite + Unpin> Coalesced<S> {
+    /// One from which nothing was read yet.
+    pub fn new(stream: S) -> Self {
+        Self { stream, is_http2: None, held: BytesMut::new(), others: None, is_unflushed: false }
+    }
+
+    fn send_held(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while !self.held.is_empty() {
+            match ready!(Pin::new(&mut self.stream).poll_write(context, &self.held))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                // An idle connection keeps no memory.
+                all if all == self.held.len() => self.held = BytesMut::new(),
+                some => self.held.advance(some),
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Coalesced<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        into: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if self.is_unflushed {
+            let _ = self.as_mut().poll_flush(context)?; // who takes nothing is still heard
+        }
+        let before = into.filled().len();
+        ready!(Pin::new(&mut self.stream).poll_read(context, into))?;
+        self.is_http2.get_or_insert_with(|| into.filled()[before..].starts_with(PREFACE));
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for Coalesced<S> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(context, &[IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let bytes: usize = slices.iter().map(|slice| slice.len()).sum();
+        if self.is_http2 != Some(true) || bytes > SMALL_BYTES_MAX {
+            ready!(self.send_held(context))?;
+            return Pin::new(&mut self.stream).poll_write_vectored(context, slices);
+        }
+        if self.held.len() + bytes > HELD_BYTES_MAX {
+            ready!(self.send_held(context))?;
+        }
+        if !std::mem::replace(&mut self.is_unflushed, true) {
+            self.others = Some(tokio::spawn(yield_now()));
+            self.held.reserve(SMALL_BYTES_MAX);
+        }
+        slices.iter().for_each(|slice| self.held.extend_from_slice(slice));
+        Poll::Ready(Ok(bytes))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.others.as_mut().is_some_and(|others| Pin::new(others).poll(context).is_pending()) {
+            return Poll::Ready(Ok(()));
+        }
+        self.others = None;
+        ready!(self.send_held(context))?;
+        ready!(Pin::new(&mut self.stream).poll_flush(context))?;
+        self.is_unflushed = false;
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(self.send_held(context))?;
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}
+
+impl<S: Connected> Connected for Coalesced<S> {
+    type ConnectInfo = S::ConnectInfo;
+
+    fn connect_info(&self) -> S::ConnectInfo {
+        self.stream.connect_info()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures_util::FutureExt;
+    use proptest::prelude::*;
+    use std::time::Duration;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
+
+    /// A server that has heard this, and its client, between which there is so much `room`.
+    async fn connect(said: &[u8], room: usize) -> (Coalesced<DuplexStream>, DuplexStream) {
+        let (server, mut client) = duplex(room);
+        client.write_all(said).await.unwrap();
+        let mut server = Coalesced::new(server);
+        server.read_exact(&mut vec![0; said.len()]).await.unwrap();
+        (server, client)
+    }
+
+    async fn say(server: &mut Coalesced<DuplexStream>, bytes: &[u8]) {
+        server.write_all(bytes).await.unwrap();
+        server.flush().await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn answers_go_together_though_nothing_is_flushed_after_them() {
+        let (mut server, mut client) = connect(PREFACE, 100).await;
+        say(&mut server, b"a").await;
+        say(&mut server, b"b").await;
+        assert!(client.read_u8().now_or_never().is_none());
+        tokio::spawn(async move { server.read_u8().await });
+        let heard = tokio::time::timeout(Duration::from_secs(30), client.read_u16()).await;
+        assert_eq!(&heard.unwrap().unwrap().to_be_bytes(), b"ab");
+    }
+
+    #[tokio::test]
+    async fn http1_is_not_held_back() {
+        let (mut server, mut client) = connect(b"GET /health HTTP/1.1\r\nHost: a\r\n", 100).await;
+        say(&mut server, b"a").await;
+        assert_eq!(client.read_u8().now_or_never().unwrap().unwrap(), b'a');
+    }
+
+    proptest! {
+        #[test]
+        fn all_comes_in_order_and_little_is_held_however_slowly_it_is_taken(
+            lengths in prop::collection::vec(1..SMALL_BYTES_MAX + 1000, 0..30),
+            room in 100..50_000_usize,
+        ) {
+            let writes: Vec<_> = (0_u8..).zip(lengths).map(|(byte, n)| vec![byte; n]).collect();
+            let mut heard = Vec::new();
+            tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(async {
+                let (mut server, mut client) = connect(PREFACE, room).await;
+                let serve = async {
+                    for bytes in &writes {
+                        say(&mut server, bytes).await;
+                        assert!(server.held.len() <= HELD_BYTES_MAX);
+                    }
+                    server.shutdown().await
+                };
+                tokio::try_join!(serve, client.read_to_end(&mut heard)).unwrap();
+            });
+            prop_assert!(heard == writes.concat());
+        }
+    }
+}
