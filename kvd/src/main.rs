@@ -2,7 +2,7 @@
 
 use kvd::config::{CertsCommand, Cli, Command, Config, ConfigError, shown};
 use kvd::threads::workers;
-use kvd::{certs, dev, server, stderr, telemetry};
+use kvd::{certs, dev, preemption, server, stderr, telemetry};
 use std::process::ExitCode;
 
 /// Some hundredths less time for a request than with the system's, and what a flood took is given back.
@@ -36,6 +36,7 @@ fn node(config: Config) -> ExitCode {
 
 fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     let mut threads = tokio::runtime::Builder::new_multi_thread();
+    threads.on_thread_unpark(preemption::follow);
     let runtime = threads.enable_all().worker_threads(workers()).build()?;
     let outcome = runtime.block_on(work);
     // Not waited for: a thread that reads standard input never ends.

@@ -48,6 +48,7 @@ impl ClientThreads {
                 let _ = setpriority_process(Some(rustix::thread::gettid()), niceness);
             },
         );
+        threads.on_thread_unpark(crate::preemption::follow);
         threads.build().map(|runtime| Self(Some(runtime)))
     }
 

@@ -5,9 +5,9 @@
 //! when it is whole: only then does it take a place. Else clients that send slowly would hold them all.
 
 use super::slow::SlowRequests;
-use crate::clock;
 use crate::dynamo::admission::{self, Admission};
 use crate::errors::{self, Failure};
+use crate::{clock, preemption};
 use arc_swap::ArcSwapOption;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -29,6 +29,10 @@ const YIELD_STEP: Duration = Duration::from_millis(25);
 /// How often the limit follows what was answered.
 const ADJUST_EVERY: Duration = Duration::from_millis(250);
 
+/// A node is under load, for [`preemption`], once so many requests within that time have each found so many under way.
+const LOADED_REQUESTS: u64 = 256;
+const LOADED_AT_ONCE: u32 = 8;
+
 /// Which client requests a node takes.
 pub struct Intake {
     places: Semaphore,
@@ -36,6 +40,8 @@ pub struct Intake {
     limit: AtomicUsize,
     /// Requests seen through.
     answered: AtomicU64,
+    /// Requests that found [`LOADED_AT_ONCE`] under way, since the limit was last adjusted.
+    crowded: AtomicU64,
     /// The node is on its way out: requests under way go on.
     stopping: AtomicBool,
     /// An operator wants it to take none; its name, for the refusal. It stays a replica.
@@ -67,6 +73,7 @@ impl Default for Intake {
             places: Semaphore::new(REQUESTS_MAX),
             limit: AtomicUsize::new(admission::AT_LEAST),
             answered: AtomicU64::new(0),
+            crowded: AtomicU64::new(0),
             stopping: AtomicBool::new(false),
             drained: ArcSwapOption::empty(),
             disk_full: AtomicBool::new(false),
@@ -81,6 +88,11 @@ impl Intake {
     pub fn admit(&self) -> Result<Admitted<'_>, Failure> {
         self.has_place()?;
         let place = self.places.try_acquire().map_err(|_| overloaded())?;
+        if self.under_way() > LOADED_AT_ONCE
+            && self.crowded.fetch_add(1, Ordering::Relaxed) + 1 == LOADED_REQUESTS
+        {
+            preemption::set_loaded(true);
+        }
         Ok(Admitted { since: clock::now(), intake: self, _place: place })
     }
 
@@ -180,6 +192,7 @@ impl Intake {
             if ms == 0 {
                 continue;
             }
+            preemption::set_loaded(self.crowded.swap(0, Ordering::Relaxed) >= LOADED_REQUESTS);
             admission.answered(now.saturating_sub(before), ms);
             self.limit.store(admission.limit(), Ordering::Relaxed);
             (before, looked) = (now, clock::now());
