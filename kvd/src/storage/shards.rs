@@ -19,7 +19,7 @@ mod view;
 
 pub use copy::Copy;
 use file::{Shard, open_shard};
-pub use runs::{Merged, Merging};
+pub use runs::{MERGED_AT_ONCE, Merged, Merging};
 
 use super::disk::Disk;
 use super::locks::read;
@@ -392,7 +392,10 @@ impl Shards {
     /// What should be merged next: runs that are much beside what is in their table, or many, or old.
     pub fn next_merging(&self) -> Result<Option<Merging>, DatabaseError> {
         guarded(|| {
-            for (index, shard) in self.all().enumerate() {
+            // The one with most first: else the first files may be due again before the last had its turn.
+            let mut shards: Vec<_> = self.all().enumerate().collect();
+            shards.sort_by_cached_key(|(_, shard)| std::cmp::Reverse(shard.runs().len()));
+            for (index, shard) in shards {
                 if shard.is_to_merge()? {
                     return Ok(shard.merging(index));
                 }

@@ -11,7 +11,7 @@ use crate::storage::error::StoreError;
 use crate::storage::locks::{lock, read, write};
 use crate::storage::recent::Layer;
 use crate::storage::reserve;
-use crate::storage::shards::SHARDS;
+use crate::storage::shards::{MERGED_AT_ONCE, SHARDS};
 use crate::storage::wal::Spares;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::Ordering;
@@ -41,12 +41,14 @@ pub(super) fn run(store: &Weak<Inner>, spares: &Spares, collect: &SyncSender<()>
     let _ = rustix::process::setpriority_process(None, CHECKPOINT_NICENESS);
     let mut last = clock::now();
     let (mut compacting, mut merging, mut merged) = (None, Merging::default(), 0);
+    let mut merged_in = Duration::ZERO;
     loop {
         let Some(store) = store.upgrade() else { return };
         let due = compacting.as_ref().map(Compacting::due);
         let outcome = match wait(&store, &mut last, due, merging.is_due().then_some(merged)) {
             Wait::Layer(layer, segments, keys) => {
-                (last, merged) = (clock::now(), 0);
+                (last, merged, merged_in) = (clock::now(), 0, Duration::ZERO);
+                store.merges_owed_ms.store(0, Ordering::Relaxed);
                 let through = segments.iter().copied().max().unwrap_or(0);
                 guarded(&store, || {
                     bring_in(&store, &layer, (through, keys), &mut compacting)?;
@@ -71,13 +73,17 @@ pub(super) fn run(store: &Weak<Inner>, spares: &Spares, collect: &SyncSender<()>
                 merging.want_all(&store, asked);
                 continue;
             }
-            Wait::Merge => match guarded(&store, || merging.go_on(&store, &mut compacting)) {
-                Ok(records) => {
-                    merged += records;
-                    continue;
+            Wait::Merge => {
+                let began = clock::now();
+                match guarded(&store, || merging.go_on(&store, &mut compacting)) {
+                    Ok(records) => {
+                        (merged, merged_in) = (merged + records, merged_in + began.elapsed());
+                        tell_what_is_owed(&store, merged, merged_in);
+                        continue;
+                    }
+                    Err(error) => Err(error),
                 }
-                Err(error) => Err(error),
-            },
+            }
             Wait::Again => {
                 if Need::of(&store) != Need::Gaps && last.elapsed() > COLLECT_EVERY {
                     let _ = collect.try_send(()); // or it is at it
@@ -134,11 +140,19 @@ enum Wait {
     Over(String),
 }
 
-/// Whether a layer of so many records may come in when so many were merged since the one before: more than it brings,
+/// How many more records are merged before a layer comes in, when so many were since the one before: more than it brings,
 /// while there is something to merge. Were merges left for quiet times, there would be none under a steady load, and in
 /// the end all writes would wait until a whole table was merged: ten seconds with ten million keys.
-fn is_its_turn(records: usize, merged: usize) -> bool {
-    merged * 4 >= records * 5
+fn owed(layer: &Layer, merged: usize) -> usize {
+    (layer.records.len() * 5 / 4).saturating_sub(merged)
+}
+
+/// Tells the writer how long that will take, if those `took` so long.
+fn tell_what_is_owed(store: &Inner, merged: usize, took: Duration) {
+    let owed = read(&store.recent).frozen.as_ref().map_or(0, |layer| owed(layer, merged));
+    // A few records take as long as a whole piece: the time of a commit.
+    let ms = took.as_millis() as usize * owed / merged.max(MERGED_AT_ONCE);
+    store.merges_owed_ms.store(ms as u64, Ordering::Relaxed);
 }
 
 /// Waits for the next layer to bring in, or the next step of a compaction, if `due` is when one
@@ -166,7 +180,7 @@ fn wait(store: &Inner, last: &mut Instant, due: Option<Instant>, merged: Option<
     let comes_first = |layer: &Layer| match merged {
         // A node that stops leaves runs as they are.
         Some(merged) if !checkpoint.closing && !is_last => {
-            is_its_turn(layer.records.len(), merged) && !store.shards.is_behind()
+            owed(layer, merged) == 0 && !store.shards.is_behind()
         }
         _ => true,
     };

@@ -209,6 +209,7 @@ impl Store {
             is_full: AtomicBool::default(),
             wants_all: AtomicBool::default(),
             brought_in: AtomicU64::default(),
+            merges_owed_ms: AtomicU64::default(),
             first_recent: AtomicU64::new(log.number()),
             position: AtomicU64::new(log.recovered()),
         });

@@ -104,6 +104,8 @@ pub(super) struct Inner {
     pub(super) wants_all: AtomicBool,
     /// Layers that the database was given, each counted before it ceases to be recent.
     pub(super) brought_in: AtomicU64,
+    /// How much longer the merges take that the frozen layer waits for, about; 0: it waits for none.
+    pub(super) merges_owed_ms: AtomicU64,
     /// The first segment of the log that the recent layer has something of.
     pub(super) first_recent: AtomicU64,
     /// How far the log has got.

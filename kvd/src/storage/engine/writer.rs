@@ -6,7 +6,6 @@ use super::batch::Batch;
 use super::job::{Job, Prepared, Queued, Synced, answer_all};
 use super::state::Inner;
 use super::{pace, totals};
-use crate::clock;
 use crate::dynamo::clock::HybridClock;
 use crate::dynamo::key::Key;
 use crate::dynamo::node::{Incarnation, Uid};
@@ -16,6 +15,7 @@ use crate::storage::error::StoreError;
 use crate::storage::locks::{lock, read, write};
 use crate::storage::record::{self, Placed};
 use crate::storage::wal::{Entry, Group, Log};
+use crate::{clock, preemption};
 use bytes::Bytes;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::Ordering;
@@ -46,6 +46,9 @@ pub(super) struct Writer {
     fill: usize,
     /// When a layer was last frozen.
     froze: Instant,
+    /// When it went on after the last group.
+    went_on: Instant,
+    throttle: pace::Throttle,
     /// How long the next group waits for more writes.
     linger: Duration,
 }
@@ -59,6 +62,8 @@ impl Writer {
             additions: Additions::default(),
             fill: 0,
             froze: clock::now(),
+            went_on: clock::now(),
+            throttle: pace::Throttle::default(),
             linger: Duration::ZERO,
         }
     }
@@ -66,6 +71,7 @@ impl Writer {
     pub(super) fn run(mut self, mut waiting: mpsc::Receiver<Queued>) {
         let (mut group, mut buffer) = (Vec::new(), Group::default());
         while waiting.blocking_recv_many(&mut group, GROUP_WRITES_MAX) > 0 {
+            preemption::follow();
             let Some(store) = self.store.upgrade() else { return };
             let stopped = store.stopped.borrow().clone();
             if let Some(why) = stopped {
@@ -369,6 +375,10 @@ impl Writer {
         let fill = bytes.max(self.log.appended() as usize / LOG_BYTES_A_LAYER_BYTE);
         let taken = fill.saturating_sub(std::mem::replace(&mut self.fill, fill));
         let limit = store.options.write_buffer_bytes;
+        let merges = Duration::from_millis(store.merges_owed_ms.load(Ordering::Relaxed));
+        let left = (2 * limit).saturating_sub(fill);
+        std::thread::sleep(self.throttle.wait(self.went_on.elapsed(), (taken, left), merges));
+        self.went_on = clock::now();
         if asked.is_empty() && fill < limit {
             return;
         }
@@ -377,8 +387,10 @@ impl Writer {
         if checkpoint.segments.is_some() && fill < 2 * limit && !is_last {
             // The one before is under way, and there is still room.
             checkpoint.next.extend(asked);
-            let pause = pace::pause(taken, 2 * limit - fill, self.froze.elapsed());
-            drop(store.checkpoint_changed.wait_timeout(checkpoint, pause));
+            if merges.is_zero() {
+                let pause = pace::pause(taken, left, self.froze.elapsed());
+                drop(store.checkpoint_changed.wait_timeout(checkpoint, pause));
+            }
             return;
         }
         while checkpoint.segments.is_some() && store.stopped.borrow().is_none() {

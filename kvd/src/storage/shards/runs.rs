@@ -38,14 +38,15 @@ const MERGED_PART: u64 = 2;
 /// table is written for every third record among ten million.
 const RUNS_MAX: usize = 32;
 
-/// Records in runs of a file, at most: who compares copies waits until they are merged.
-const RECORDS_MAX: u64 = 256 * 1024;
+/// Records in runs of a file, at most: who compares copies waits until they are merged. That takes its time by
+/// the pages written, and among ten million keys a quarter as many records would touch most of them too.
+const RECORDS_MAX: u64 = 1024 * 1024;
 
 /// So long what is derived from records may be behind, at most, while nobody asks for it.
 const RUN_AGE_MAX: Duration = Duration::from_secs(300);
 
 /// Records merged into the table by one transaction: a few to a page. In unit tests a merge is to have several too.
-const PIECE_RECORDS: usize = if cfg!(test) { 64 } else { 4096 };
+pub const MERGED_AT_ONCE: usize = if cfg!(test) { 64 } else { 4096 };
 
 /// The table of blocks, open.
 pub(super) type Blocks = ReadOnlyTable<u64, &'static [u8]>;
@@ -285,13 +286,13 @@ pub(super) fn lying_over(
     let (table, mut lying) = (transaction.open_table(RECORDS)?, Lying::default());
     let mut through: Option<Bytes> = None;
     loop {
-        let records = merged(blocks, runs, through.as_deref(), PIECE_RECORDS)?;
+        let records = merged(blocks, runs, through.as_deref(), MERGED_AT_ONCE)?;
         for (key, value) in &records {
             let under = table.get(&key[..])?.and_then(|under| record::place(key, under.value()));
             lying.change(key, under, record::place(key, value));
         }
         through = records.last().map(|(key, _)| key.clone());
-        if records.len() < PIECE_RECORDS {
+        if records.len() < MERGED_AT_ONCE {
             return Ok(lying);
         }
     }
@@ -314,7 +315,7 @@ impl Merging {
     /// above.
     pub fn bytes_max(&self) -> u64 {
         const PAGES_BYTES: u64 = 2 * 4096;
-        self.records.min(PIECE_RECORDS as u64) * PAGES_BYTES
+        self.records.min(MERGED_AT_ONCE as u64) * PAGES_BYTES
     }
 }
 
@@ -370,8 +371,8 @@ impl Shard {
         if runs.is_empty() {
             return Ok((Vec::new(), true)); // they were merged for somebody else
         }
-        let records = merged(&blocks, &runs, merging.through.as_deref(), PIECE_RECORDS)?;
-        let is_last = records.len() < PIECE_RECORDS;
+        let records = merged(&blocks, &runs, merging.through.as_deref(), MERGED_AT_ONCE)?;
+        let is_last = records.len() < MERGED_AT_ONCE;
         let mut transaction = self.begin_write()?;
         transaction.set_quick_repair(true);
         let pairs = records.iter().map(|(key, value)| (&key[..], &value[..]));

@@ -31,7 +31,10 @@ fn merges_keep_up_with_writes_that_never_pause() {
     let (mut under_way, mut layers) = (VecDeque::new(), 0);
     let brought_in = || store.inner.brought_in.load(std::sync::atomic::Ordering::Acquire);
     let before = brought_in();
+    let owed_ms = || store.inner.merges_owed_ms.load(std::sync::atomic::Ordering::Relaxed);
+    let mut was_throttled = false;
     for i in 0.. {
+        was_throttled |= owed_ms() > 0;
         let (key, object) = written(i * 7919 % KEYS, KEYS + i + 1);
         under_way.push_back(store.merge(key, object));
         if under_way.len() >= 500 {
@@ -47,4 +50,6 @@ fn merges_keep_up_with_writes_that_never_pause() {
             break;
         }
     }
+    store.checkpoint().blocking_recv().unwrap().unwrap();
+    assert_eq!((was_throttled, owed_ms()), (true, 0));
 }
