@@ -269,13 +269,22 @@ impl Failing {
     /// From when this returns on, every `call` (such as `fdatasync`) of process `pid` fails with
     /// `error` (such as `EIO`); if there is a `file`, only those on it.
     pub fn calls(pid: u32, call: &str, error: &str, file: Option<&Path>) -> Option<Self> {
+        Self::inject(pid, call, &format!("error={error}"), file)
+    }
+
+    /// The next `call` on a file, of each thread, hangs for so many seconds, and then succeeds.
+    pub fn hangs_once(pid: u32, call: &str, seconds: u32, file: &Path) -> Option<Self> {
+        Self::inject(pid, call, &format!("delay_enter={seconds}s:when=1"), Some(file))
+    }
+
+    fn inject(pid: u32, call: &str, fault: &str, file: Option<&Path>) -> Option<Self> {
         need("strace")?;
         let log = tempfile::tempdir().expect("a temporary directory");
         let errors = log.path().join("errors");
         let mut strace = Command::new("strace");
         strace
             .args(["-f", "-p", &pid.to_string()])
-            .args(["-e", &format!("trace={call}"), "-e", &format!("inject={call}:error={error}")])
+            .args(["-e", &format!("trace={call}"), "-e", &format!("inject={call}:{fault}")])
             .arg("-o")
             .arg(log.path().join("calls"));
         if let Some(file) = file {

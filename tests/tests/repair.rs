@@ -165,3 +165,22 @@ fn repair_can_be_off_and_asked_for() {
     });
     assert!(all_alike(&cluster, "default", "k"));
 }
+
+#[test]
+#[cfg(target_os = "linux")]
+fn a_round_waits_for_a_peer_whose_checkpoint_takes_longer_than_a_call_may() {
+    let cluster =
+        Cluster::start_with(2, |node| node.env = vec![("KVD_REPAIR_EVERY", "off".into())]);
+    cluster.wait_until_up(0, &["n1", "n2"]);
+    let (pid, file) =
+        (cluster.nodes[1].pid(), cluster.nodes[1].data_dir.join("store/shard-0.redb"));
+    let Some(_slow) = tests::faults::Failing::hangs_once(pid, "fdatasync", 35, &file) else {
+        return;
+    };
+    ok(cluster.kvctl(&["put", "key", "value", "--w", "2"]));
+    ok(cluster.kvctl(&["repair", "start", "--node", "n1"]));
+    let (_, pair) = eventually("the round to end", || {
+        pairs(&cluster, 0).into_iter().find(|(_, pair)| number(pair, "rounds") > 0)
+    });
+    assert_eq!(pair["state"], "matched", "{pair}");
+}

@@ -35,9 +35,12 @@ const KEYS_MAX: usize = 16;
 /// most. The rest have their turn in later rounds.
 const SUSPECTS_MAX: usize = 64;
 
-/// A peer may wait for a checkpoint of its own, and that for one before it.
 const TREE_TIMEOUT: Duration = Duration::from_secs(30);
 const KEY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// For fresh sums a peer makes a checkpoint and merges its runs, beside whatever is written to it.
+const FRESH_TIMEOUT: Duration = Duration::from_secs(600);
+const PROBE_EVERY: Duration = Duration::from_secs(2);
 
 /// Before each batch of work a busy peer is left alone for so long, at most: repair gets slow, and
 /// does not stand still.
@@ -238,6 +241,24 @@ impl Round<'_> {
         self.peer.call_on(Lane::Bulk, body, bytes, clock::now() + TREE_TIMEOUT).await
     }
 
+    /// The same of fresh sums, which may take minutes: a link that carries nothing any more is found out sooner.
+    async fn call_patiently(&self, ask: TreeCall, bytes: usize) -> Result<answer::Body, CallError> {
+        let gone = async {
+            loop {
+                tokio::time::sleep(PROBE_EVERY).await;
+                let probed = self.call(call::Body::Tree(TreeCall::default()), 0).await;
+                if let Err(error @ CallError::Lost(_)) = probed {
+                    return error;
+                }
+            }
+        };
+        let deadline = clock::now() + FRESH_TIMEOUT;
+        tokio::select! {
+            answer = self.peer.call_on(Lane::Bulk, call::Body::Tree(ask), bytes, deadline) => answer,
+            error = gone => Err(error),
+        }
+    }
+
     async fn their_sums(
         &self,
         keyspace: KeyspaceId,
@@ -254,8 +275,11 @@ impl Round<'_> {
         let lossy = self.is_lossy;
         let ask = TreeCall { keyspace: keyspace.0, spans, fresh, layout_id, under, lossy };
         let (bytes, count) = (size_of_val(&ask.spans[..]), ask.spans.len());
-        let answer = self.call(call::Body::Tree(ask), bytes);
-        let answer::Body::Tree(answer) = answer.await.map_err(|error| error.text())? else {
+        let answer = match fresh {
+            true => self.call_patiently(ask, bytes).await,
+            false => self.call(call::Body::Tree(ask), bytes).await,
+        };
+        let answer::Body::Tree(answer) = answer.map_err(|error| error.text())? else {
             return Err("answered something else".into());
         };
         let sums =
