@@ -60,7 +60,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Coalesced<S> {
             let _ = self.as_mut().poll_flush(context)?; // who takes nothing is still heard
         }
         let before = into.filled().len();
-        ready!(Pin::new(&mut self.stream).poll_read(context, into))?;
+        if let Err(error) = ready!(Pin::new(&mut self.stream).poll_read(context, into)) {
+            // HTTP/2 drops the connection now, and takes what it flushed for sent.
+            self.others = None;
+            let _ = self.poll_flush(context);
+            return Poll::Ready(Err(error));
+        }
         self.is_http2.get_or_insert_with(|| into.filled()[before..].starts_with(PREFACE));
         Poll::Ready(Ok(()))
     }
@@ -142,7 +147,7 @@ mod tests {
         (server, client)
     }
 
-    async fn say(server: &mut Coalesced<DuplexStream>, bytes: &[u8]) {
+    async fn say(server: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) {
         server.write_all(bytes).await.unwrap();
         server.flush().await.unwrap();
     }
@@ -163,6 +168,17 @@ mod tests {
         let (mut server, mut client) = connect(b"GET /health HTTP/1.1\r\nHost: a\r\n", 100).await;
         say(&mut server, b"a").await;
         assert_eq!(client.read_u8().now_or_never().unwrap().unwrap(), b'a');
+    }
+
+    #[tokio::test]
+    async fn what_was_flushed_is_sent_though_reading_fails() {
+        let said = futures_util::stream::iter([Ok(PREFACE), Err(io::Error::other("too old"))]);
+        let stream = tokio::io::join(tokio_util::io::StreamReader::new(said), Vec::new());
+        let mut server = Coalesced::new(stream);
+        server.read_exact(&mut [0; PREFACE.len()]).await.unwrap();
+        say(&mut server, b"a").await;
+        server.read_u8().await.unwrap_err();
+        assert_eq!(server.stream.writer(), b"a");
     }
 
     proptest! {
