@@ -33,6 +33,9 @@ const ADJUST_EVERY: Duration = Duration::from_millis(250);
 const LOADED_REQUESTS: u64 = 256;
 const LOADED_AT_ONCE: u32 = 8;
 
+/// After so many of those times that has to be shown anew: requests may be many only because threads wait their turn.
+const LOADED_LOOKS: u64 = 8;
+
 /// Which client requests a node takes.
 pub struct Intake {
     places: Semaphore,
@@ -185,14 +188,15 @@ impl Intake {
         let (mut before, mut looked) = (0, clock::now());
         let mut look = tokio::time::interval(ADJUST_EVERY);
         look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        loop {
+        for looks in 1.. {
             look.tick().await;
             let now = self.answered.load(Ordering::Relaxed);
             let ms = looked.elapsed().as_millis() as u64;
             if ms == 0 {
                 continue;
             }
-            preemption::set_loaded(self.crowded.swap(0, Ordering::Relaxed) >= LOADED_REQUESTS);
+            let is_loaded = self.crowded.swap(0, Ordering::Relaxed) >= LOADED_REQUESTS;
+            preemption::set_loaded(is_loaded && looks % LOADED_LOOKS != 0);
             admission.answered(now.saturating_sub(before), ms);
             self.limit.store(admission.limit(), Ordering::Relaxed);
             (before, looked) = (now, clock::now());
