@@ -144,7 +144,8 @@ enum Wait {
 /// while there is something to merge. Were merges left for quiet times, there would be none under a steady load, and in
 /// the end all writes would wait until a whole table was merged: ten seconds with ten million keys.
 fn owed(layer: &Layer, merged: usize) -> usize {
-    (layer.records.len() * 5 / 4).saturating_sub(merged)
+    // With less, the last of four files that are due together would be behind before it is merged.
+    (layer.records.len() * 3 / 2).saturating_sub(merged)
 }
 
 /// Tells the writer how long that will take, if those `took` so long.

@@ -12,7 +12,7 @@ const LINGER_MAX: Duration = Duration::from_micros(600);
 const PAUSE_MAX: Duration = Duration::from_millis(150);
 
 /// The same while merges are owed. It takes groups of thousands of records to come near it.
-const THROTTLE_MAX: Duration = Duration::from_secs(1);
+const THROTTLE_MAX: Duration = Duration::from_millis(500);
 
 /// What bringing in a layer may take once it has its turn.
 const CHECKPOINT_TAKES: Duration = Duration::from_secs(2);

@@ -44,8 +44,8 @@ pub(super) struct Writer {
     additions: Additions,
     /// How much of the write buffer was used after the last group, bytes.
     fill: usize,
-    /// When a layer was last frozen.
-    froze: Instant,
+    /// When a layer was last frozen, or had its turn after merges.
+    checkpoint_began: Instant,
     /// When it went on after the last group.
     went_on: Instant,
     throttle: pace::Throttle,
@@ -61,7 +61,7 @@ impl Writer {
             clock,
             additions: Additions::default(),
             fill: 0,
-            froze: clock::now(),
+            checkpoint_began: clock::now(),
             went_on: clock::now(),
             throttle: pace::Throttle::default(),
             linger: Duration::ZERO,
@@ -379,6 +379,9 @@ impl Writer {
         let left = (2 * limit).saturating_sub(fill);
         std::thread::sleep(self.throttle.wait(self.went_on.elapsed(), (taken, left), merges));
         self.went_on = clock::now();
+        if !merges.is_zero() {
+            self.checkpoint_began = self.went_on;
+        }
         if asked.is_empty() && fill < limit {
             return;
         }
@@ -387,8 +390,8 @@ impl Writer {
         if checkpoint.segments.is_some() && fill < 2 * limit && !is_last {
             // The one before is under way, and there is still room.
             checkpoint.next.extend(asked);
+            let pause = pace::pause(taken, left, self.checkpoint_began.elapsed());
             if merges.is_zero() {
-                let pause = pace::pause(taken, left, self.froze.elapsed());
                 drop(store.checkpoint_changed.wait_timeout(checkpoint, pause));
             }
             return;
@@ -416,7 +419,7 @@ impl Writer {
         match rotated {
             Err(error) => answer_all(asked, &Err(error)),
             Ok(segments) => {
-                (self.fill, self.froze) = (0, clock::now());
+                (self.fill, self.checkpoint_began) = (0, clock::now());
                 let mut recent = write(&store.recent);
                 recent.frozen = Some(Arc::new(std::mem::take(&mut recent.active)));
                 drop(recent);
