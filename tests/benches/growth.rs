@@ -2,7 +2,7 @@
 //!
 //! `cargo build --release --workspace && cargo bench -p tests --bench growth`
 //!
-//! `KVD_BENCH_KEYS` says how many keys there are in the end (1,000,000 unless it says). A second cluster with a
+//! `KVD_BENCH_KEYS` says around how many keys it is measured (1,000,000 unless it says). A second cluster with a
 //! tenth of them takes turns with the first: what holds on a shared machine are the ratios of the two.
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
@@ -157,8 +157,9 @@ fn main() {
     let all = number_from_env("KVD_BENCH_KEYS", 1_000_000);
     let (tenth, third) = (all / 10, all / 3 / TURNS * TURNS);
     println!("{}\n\n{}", machine(), Line::HEAD);
-    let mut many = Bench::start(all);
-    many.run(&format!("new keys up to {}", all - third), (Op::Put, all - third));
+    let before = all - third / 2;
+    let mut many = Bench::start(before + third);
+    many.run(&format!("new keys up to {before}"), (Op::Put, before));
     let few = Bench::start(2 * tenth);
     few.run(&format!("new keys up to {}", tenth / 2), (Op::Put, tenth / 2));
     compare("new keys", [(&few, Op::Put, tenth), (&many, Op::Put, third)]);

@@ -3,7 +3,7 @@
 //!
 //! `cargo build --release --workspace && cargo bench -p tests --bench small`
 //!
-//! `KVD_BENCH_KEYS` says how many there are in the end (10,000,000 unless it says). A second node with a tenth of
+//! `KVD_BENCH_KEYS` says among how many it is measured (10,000,000 unless it says). A second node with a tenth of
 //! them takes turns with the first: what holds on a shared machine are the ratios of the two.
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
@@ -101,5 +101,9 @@ fn main() {
         bench.put(line, bench.keys_before(turn)..bench.keys_before(turn + 1));
     });
     compare("get", [&few, &many], Bench::get);
+    // Between turns a node catches up: what rate it sustains, and how long a put may wait, shows only here.
+    let mut line = Line::begin(&many.cluster);
+    many.put(&mut line, all..all + all / 2);
+    line.print("put, half as many again");
     println!("\n{}", machine());
 }
