@@ -57,7 +57,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Coalesced<S> {
         into: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         if self.is_unflushed {
-            let _ = self.as_mut().poll_flush(context)?; // who takes nothing is still heard
+            let _ = self.as_mut().poll_flush(context)?; // a full socket does not stop reading
         }
         let before = into.filled().len();
         if let Err(error) = ready!(Pin::new(&mut self.stream).poll_read(context, into)) {

@@ -29,11 +29,12 @@ const YIELD_STEP: Duration = Duration::from_millis(25);
 /// How often the limit follows what was answered.
 const ADJUST_EVERY: Duration = Duration::from_millis(250);
 
-/// A node is under load, for [`preemption`], once so many requests within that time have each found so many under way.
+/// A node is under load, for [`preemption`], once this many requests within [`ADJUST_EVERY`] have each found
+/// [`LOADED_AT_ONCE`] others under way.
 const LOADED_REQUESTS: u64 = 256;
 const LOADED_AT_ONCE: u32 = 8;
 
-/// After so many of those times that has to be shown anew: requests may be many only because threads wait their turn.
+/// That state is reset after this many intervals: requests may be piling up only because threads wait their turn.
 const LOADED_LOOKS: u64 = 8;
 
 /// Which client requests a node takes.

@@ -10,7 +10,7 @@
 //!
 //! Stores take turns of a second, `KVD_BENCH_SECONDS` each: the speed of a shared machine changes within seconds.
 //! kvd's clients are at another address than its nodes, as on other machines. `KVD_BENCH_BESIDE` names other builds
-//! of kvd that take turns too, as `PATH` does folders: what a change is worth shows only so.
+//! of kvd that take turns too, separated by colons.
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 mod connection;

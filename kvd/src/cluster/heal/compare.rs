@@ -241,7 +241,7 @@ impl Round<'_> {
         self.peer.call_on(Lane::Bulk, body, bytes, clock::now() + TREE_TIMEOUT).await
     }
 
-    /// The same of fresh sums, which may take minutes: a link that carries nothing any more is found out sooner.
+    /// Asks for fresh sums, which may take minutes. Empty calls meanwhile detect a dead link in the usual time.
     async fn call_patiently(&self, ask: TreeCall, bytes: usize) -> Result<answer::Body, CallError> {
         let gone = async {
             loop {

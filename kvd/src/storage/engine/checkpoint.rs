@@ -148,7 +148,7 @@ fn owed(layer: &Layer, merged: usize) -> usize {
     (layer.records.len() * 3 / 2).saturating_sub(merged)
 }
 
-/// Tells the writer how long that will take, if those `took` so long.
+/// Tells the writer how long the merges still [`owed`] will take, at the rate of those done so far.
 fn tell_what_is_owed(store: &Inner, merged: usize, took: Duration) {
     let owed = read(&store.recent).frozen.as_ref().map_or(0, |layer| owed(layer, merged));
     // A few records take as long as a whole piece: the time of a commit.

@@ -390,8 +390,8 @@ impl Writer {
         if checkpoint.segments.is_some() && fill < 2 * limit && !is_last {
             // The one before is under way, and there is still room.
             checkpoint.next.extend(asked);
-            let pause = pace::pause(taken, left, self.checkpoint_began.elapsed());
             if merges.is_zero() {
+                let pause = pace::pause(taken, left, self.checkpoint_began.elapsed());
                 drop(store.checkpoint_changed.wait_timeout(checkpoint, pause));
             }
             return;
