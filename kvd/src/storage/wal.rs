@@ -25,6 +25,7 @@ use super::record;
 use crate::clock;
 use bytes::{Buf, BufMut, Bytes};
 use std::io;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::SyncSender;
 use std::sync::{Arc, Mutex};
 
@@ -37,6 +38,10 @@ pub const SEGMENT_BYTES: u64 = 16 * 1024 * 1024;
 /// Segments kept for use again: about what is written between two checkpoints, which give back as much. More are
 /// removed, and a new one is written twice.
 const SPARES_MAX: usize = 8;
+
+/// Segments kept ready once one was written to its end: a checkpoint may begin a segment right after a group did, and
+/// all writes would wait while it is filled. Until then, one.
+const READY_IF_BUSY: usize = 2;
 
 const FORMAT: u8 = 1;
 const HEAD_BYTES: usize = 4 + 1 + 8 + 4 + 8 + 4;
@@ -291,7 +296,12 @@ impl Log {
         // All that was in `applied` and before it is in the database.
         let recovered = before.map_or(0, |(number, groups)| position(number, groups));
         let recovered = recovered.max(position(applied, u32::MAX));
-        let spares = Spares { disk: Arc::clone(&disk), segment_bytes, names: Mutex::new(spares) };
+        let spares = Spares {
+            disk: Arc::clone(&disk),
+            segment_bytes,
+            names: Mutex::new(spares),
+            ready: 1.into(),
+        };
         let spares = Arc::new(spares);
         let number = last + 1;
         let groups_before =
@@ -321,6 +331,7 @@ impl Log {
     pub fn append(&mut self, group: &mut Group) -> io::Result<(u64, u64)> {
         let needed = group.bytes.len().next_multiple_of(BLOCK) as u64;
         if self.offset + needed > self.length {
+            self.spares.ready.store(READY_IF_BUSY, Ordering::Relaxed);
             self.begin_next(needed)?;
         }
         let bytes = group.seal(self.salt, self.number, self.index);
@@ -371,6 +382,11 @@ impl Log {
     /// How far the segment that is written to is full, bytes.
     pub fn written(&self) -> u64 {
         self.offset
+    }
+
+    /// Whether little would be left unused of the segment that is written to, were it to end now.
+    pub fn is_nearly_full(&self) -> bool {
+        self.length - self.offset <= self.length / 32
     }
 
     /// Numbers of the segments that ended and were not taken yet.
@@ -430,6 +446,8 @@ pub struct Spares {
     disk: Arc<dyn Disk>,
     segment_bytes: u64,
     names: Mutex<Vec<String>>,
+    /// How many there are to be at least.
+    ready: AtomicUsize,
 }
 
 impl Spares {
@@ -450,12 +468,14 @@ impl Spares {
         Ok(())
     }
 
-    /// Makes sure there is a segment ready, so that the writer need not wait for one to be made. Where there
+    /// Makes sure there are segments ready, so that the writer need not wait for one to be made. Where there
     /// is no room the writer sees to it, who can have the reserve given up.
     pub fn prepare(&self) -> io::Result<()> {
-        if !self.names().is_empty() {
-            return Ok(());
-        }
+        let missing = self.ready.load(Ordering::Relaxed).saturating_sub(self.names().len());
+        (0..missing).try_for_each(|_| self.make())
+    }
+
+    fn make(&self) -> io::Result<()> {
         let spare = new_spare();
         match self.disk.open(&spare)?.fill(self.segment_bytes) {
             Err(error) if is_full(&error) => return self.disk.remove(&spare),
@@ -860,6 +880,18 @@ mod tests {
         assert!(!dir.path().join(segment_name(ended)).exists());
         let (_, replayed, entries) = open(dir.path(), ended);
         assert_eq!((entries, replayed.damage), (vec![record("new", b"y")], vec![]));
+    }
+
+    #[test]
+    fn a_checkpoint_right_after_a_full_segment_finds_one_ready() {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut log, _, _) = open(dir.path(), 0);
+        let most = vec![9; SEGMENT_BYTES as usize * 2 / 3];
+        for _ in 0..3 {
+            log.spares().prepare().unwrap();
+            append(&mut log, &[("k", &most)]);
+        }
+        assert_eq!(log.room_for_next(), 0, "the writer would have to fill one");
     }
 
     #[test]

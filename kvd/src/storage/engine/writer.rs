@@ -382,7 +382,13 @@ impl Writer {
         if !merges.is_zero() {
             self.checkpoint_began = self.went_on;
         }
-        if asked.is_empty() && fill < limit {
+        // A new layer begins a new segment: better a little early than just after one was begun.
+        let is_convenient = || {
+            self.log.is_nearly_full()
+                && fill >= limit / 8 * 7
+                && lock(&store.checkpoint).segments.is_none()
+        };
+        if asked.is_empty() && fill < limit && !is_convenient() {
             return;
         }
         let is_last = lock(&store.jobs).is_none();
