@@ -7,6 +7,7 @@
 //! little room. A layer goes into the tables at once if it is much beside what is there, and else beside
 //! them, as a run (`runs`), until there is more of it.
 
+mod bulk;
 mod copy;
 mod derived;
 mod file;

@@ -3,8 +3,8 @@
 //! the records they are derived from, in the same transaction, by what the record was and what it
 //! is now: so replaying a log that was applied already changes nothing.
 
-use super::DatabaseError;
 use super::runs::RUNS;
+use super::{DatabaseError, bulk};
 use crate::dynamo::merkle::{LEAF_BITS, Leaf, Span};
 use crate::storage::record::{self, Derived, Place};
 use crate::storage::stretch::LOOKS_MAX;
@@ -196,15 +196,11 @@ pub(super) fn write_records<'a>(
     let mut table = transaction.open_table(RECORDS)?;
     let mut tombstones = transaction.open_table(TOMBSTONES)?;
     let mut ends = transaction.open_table(ENDS)?;
-    for (key, value) in records {
-        let old = match value.is_empty() {
-            true => table.remove(key)?,
-            false => table.insert(key, value)?,
-        };
-        let place = old.as_ref().and_then(|old| record::place(key, old.value()));
+    bulk::write(&mut table, &records.collect::<Vec<_>>(), |(key, value), old| {
+        let place = old.as_ref().and_then(|old| record::place(key, old));
         lying.change(key, place, record::place(key, value));
-        let Some(leaf) = TreeKey::of(key) else { continue };
-        let was = old.map(|old| derive(key, old.value()));
+        let Some(leaf) = TreeKey::of(key) else { return Ok(()) };
+        let was = old.map(|old| record::derive(key, &old));
         let is = (!value.is_empty()).then(|| derive(key, value));
         let grown = changes.grown.entry(leaf).or_default();
         is.iter().for_each(|is| grown.add(is.digest));
@@ -229,11 +225,25 @@ pub(super) fn write_records<'a>(
             false if was_tombstone => drop(tombstones.remove(key)?),
             false => {}
         }
-    }
-    let mut tree = transaction.open_table(TREE)?;
-    for (key, grown) in &changes.grown {
+        Ok(())
+    })?;
+    write_leaves(&mut transaction.open_table(TREE)?, &table, &changes)?;
+    Ok(lying)
+}
+
+fn write_leaves(
+    tree: &mut Table<'_, &'static [u8], &'static [u8]>,
+    records: &impl ReadableTable<&'static [u8], &'static [u8]>,
+    changes: &Changes,
+) -> Result<(), DatabaseError> {
+    let mut leaves = Vec::with_capacity(changes.grown.len());
+    // A record that only moved in the log changes none.
+    let is_changed = |(key, grown): &(&TreeKey, &Leaf)| {
+        **grown != Leaf::default() || changes.unknown.contains(key)
+    };
+    for (key, grown) in changes.grown.iter().filter(is_changed) {
         let leaf = match changes.unknown.contains(key) {
-            true => build_leaf(&table, *key)?,
+            true => build_leaf(records, *key)?,
             false => {
                 let before = tree.get(&key.0[..])?.and_then(|leaf| parse_leaf(leaf.value()));
                 let before = before.unwrap_or_default();
@@ -243,9 +253,10 @@ pub(super) fn write_records<'a>(
                 }
             }
         };
-        put_leaf(&mut tree, *key, leaf)?;
+        leaves.push((key, (!leaf.is_empty()).then(|| leaf_bytes(leaf))));
     }
-    Ok(lying)
+    let leaves = leaves.iter().map(|(key, leaf)| (&key.0[..], leaf.as_slice().as_flattened()));
+    bulk::write(tree, &leaves.collect::<Vec<_>>(), |_, _| Ok(()))
 }
 
 /// A leaf built from its records.
