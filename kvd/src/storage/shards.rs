@@ -44,6 +44,7 @@ use std::sync::{Arc, OnceLock, RwLock};
 
 /// Files. A power of two: a key's top bits choose its file.
 pub const SHARDS: usize = 4;
+const SHARD_SHIFT: u32 = u8::BITS - SHARDS.ilog2();
 
 /// Bytes of the uid before the stored key of a hint.
 pub const UID_BYTES: usize = 16;
@@ -214,7 +215,7 @@ impl Shards {
         })
     }
 
-    /// Where in the log the records under these keys, which ascend, are: `None` for one that is not there.
+    /// Where in the log the records under these keys are: `None` for one that is not there.
     pub fn places<'a>(
         &self,
         space: Space,
@@ -439,7 +440,13 @@ impl Shards {
 
 /// What a layer has of a space for one file.
 fn part(layer: &Layer, space: Space, index: usize) -> impl Iterator<Item = (&[u8], &[u8])> {
-    let records = layer.of(space).iter().filter(move |(key, _)| shard_of(space, key) == index);
+    let is_ours = move |key: &[u8]| shard_of(space, key) == index;
+    // Its records are side by side; hints are sorted by the node they are for.
+    let first = [(index << SHARD_SHIFT) as u8];
+    let start: &[u8] = if space == Space::Records && index > 0 { &first } else { &[] };
+    let records = layer.of(space).range(start, Bound::Unbounded);
+    let records = records.take_while(move |(key, _)| space == Space::Hints || is_ours(key));
+    let records = records.filter(move |(key, _)| is_ours(key));
     records.map(|(key, value)| (&key[..], &value[..]))
 }
 
@@ -468,12 +475,11 @@ fn fact_key(name: &str) -> String {
 
 /// A key's file, by its token. A hint's key has the uid it is for before that.
 pub fn shard_of(space: Space, key: &[u8]) -> usize {
-    const SHIFT: u32 = 8 - SHARDS.ilog2();
     let token_at = match space {
         Space::Records => 0,
         Space::Hints => UID_BYTES,
     };
-    key.get(token_at).map_or(0, |first| usize::from(first >> SHIFT))
+    key.get(token_at).map_or(0, |first| usize::from(first >> SHARD_SHIFT))
 }
 
 /// The leaf that a stored key of a record belongs to, or one that would begin so.

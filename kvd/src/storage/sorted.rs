@@ -174,7 +174,7 @@ impl Sorted {
         &self,
         start: &[u8],
         end: Bound<&[u8]>,
-    ) -> impl DoubleEndedIterator<Item = (&Bytes, &Bytes)> {
+    ) -> impl DoubleEndedIterator<Item = (&Bytes, &Bytes)> + use<'_> {
         let range = (Bound::Included(Headed::copy_of(start)), end.map(Headed::copy_of));
         self.records.range(range).map(|(headed, record)| (&headed.key, record))
     }
