@@ -68,6 +68,10 @@ pub trait DiskFile: Send + Sync + fmt::Debug {
     fn len(&self) -> io::Result<u64>;
     /// Fills `out` from `offset` on.
     fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()>;
+    /// The same if the system has it in memory; says whether it did. If not, the system begins to fetch it.
+    fn read_or_prefetch(&self, _offset: u64, _out: &mut [u8]) -> bool {
+        false
+    }
     /// Writes all of `data` at `offset`. Durable only after [`DiskFile::sync`].
     fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()>;
     /// Cuts the file, or extends it with zeros.
@@ -205,6 +209,14 @@ struct Zeros([u8; 256 * 1024]);
 static ZEROS: Zeros = Zeros([0; 256 * 1024]);
 
 impl RealFile {
+    /// Fills `out` if that takes no wait for the disk; says whether it did.
+    #[cfg(target_os = "linux")]
+    fn read_cached(&self, offset: u64, out: &mut [u8]) -> bool {
+        use rustix::io::{ReadWriteFlags, preadv2};
+        let (length, out) = (out.len(), &mut [io::IoSliceMut::new(out)]);
+        preadv2(&self.0, out, offset, ReadWriteFlags::NOWAIT) == Ok(length)
+    }
+
     /// Writes zeros past the page cache.
     #[cfg(target_os = "linux")]
     fn fill_directly(&self, len: u64) -> io::Result<()> {
@@ -228,14 +240,21 @@ impl DiskFile for RealFile {
     fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         // Most is in the system's memory, and there at once.
         #[cfg(target_os = "linux")]
-        {
-            use rustix::io::{ReadWriteFlags, preadv2};
-            let (length, out) = (out.len(), &mut [io::IoSliceMut::new(out)]);
-            if preadv2(&self.0, out, offset, ReadWriteFlags::NOWAIT) == Ok(length) {
-                return Ok(());
-            }
+        if self.read_cached(offset, out) {
+            return Ok(());
         }
         waiting(|| self.0.read_exact_at(out, offset))
+    }
+
+    #[cfg(target_os = "linux")]
+    fn read_or_prefetch(&self, offset: u64, out: &mut [u8]) -> bool {
+        let is_read = self.read_cached(offset, out);
+        if !is_read && let Some(length) = std::num::NonZero::new(out.len() as u64) {
+            // Or it is fetched when it is read.
+            let _ =
+                rustix::fs::fadvise(&self.0, offset, Some(length), rustix::fs::Advice::WillNeed);
+        }
+        is_read
     }
 
     fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()> {

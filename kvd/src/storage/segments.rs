@@ -14,6 +14,9 @@ use std::time::Duration;
 /// Files that are kept open, at most. One more closes the one that was not used for longest.
 const OPEN_MAX: usize = 256;
 
+/// Reads of one scan that wait for the disk together, at most: a get may have to queue behind them.
+const READS_AT_ONCE: usize = 64;
+
 /// What was not written of a segment is given back if it is more than one part in so many.
 const TAIL_PART: u64 = 8;
 
@@ -128,6 +131,25 @@ impl Segments {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(None),
             Err(error) => Err(error),
         }
+    }
+
+    /// The same of many places. The disk is asked for several at once: records that are neighbours by their keys are far
+    /// apart in the log, and one by one each would take a round trip.
+    pub fn read_all(&self, places: &[Place]) -> io::Result<Vec<Option<Bytes>>> {
+        let mut found = Vec::with_capacity(places.len());
+        for places in places.chunks(READS_AT_ONCE) {
+            let cached = places.iter().map(|place| self.read_or_prefetch(*place));
+            for (place, cached) in places.iter().zip(cached.collect::<io::Result<Vec<_>>>()?) {
+                found.push(if cached.is_some() { cached } else { self.read(*place)? });
+            }
+        }
+        Ok(found)
+    }
+
+    fn read_or_prefetch(&self, place: Place) -> io::Result<Option<Bytes>> {
+        let Some(file) = self.file(place.segment)? else { return Ok(None) };
+        let mut bytes = vec![0; place.length as usize];
+        Ok(file.read_or_prefetch(place.offset.into(), &mut bytes).then(|| bytes.into()))
     }
 
     /// Whoever calls holds a [`Reading`]: what is there stays.

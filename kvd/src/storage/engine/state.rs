@@ -247,8 +247,9 @@ impl Inner {
         });
         let mut places: Vec<(Place, usize)> = places.collect();
         places.sort_unstable(); // read as they lie
-        for (place, at) in places {
-            if let Some(record) = self.segments.read(place)? {
+        let (places, positions): (Vec<Place>, Vec<usize>) = places.into_iter().unzip();
+        for (record, at) in self.segments.read_all(&places)?.into_iter().zip(positions) {
+            if let Some(record) = record {
                 found.records[at].1 = record;
             }
         }
