@@ -35,9 +35,9 @@ const BLOCK: usize = 4096;
 /// Length of a segment, bytes, but in tests. A group that does not fit gets a longer one of its own.
 pub const SEGMENT_BYTES: u64 = 16 * 1024 * 1024;
 
-/// Segments kept for use again: about what is written between two checkpoints, which give back as much. More are
-/// removed, and a new one is written twice.
-const SPARES_MAX: usize = 8;
+/// Segments kept for use again: about what is written between two checkpoints, which give back as much, and those
+/// kept ready. More are removed, and a new one is written twice.
+const SPARES_MAX: usize = 10;
 
 /// Segments kept ready once one was written to its end: a checkpoint may begin a segment right after a group did, and
 /// all writes would wait while it is filled. Until then, one.
@@ -475,6 +475,15 @@ impl Spares {
         (0..missing).try_for_each(|_| self.make())
     }
 
+    /// Removes all but those that a busy log keeps ready.
+    pub fn trim(&self) -> io::Result<()> {
+        let mut names = self.names();
+        let kept = names.len().min(READY_IF_BUSY);
+        let surplus = names.split_off(kept);
+        drop(names); // removing takes a while, and the writer may want one
+        surplus.iter().try_for_each(|name| self.disk.remove(name))
+    }
+
     fn make(&self) -> io::Result<()> {
         let spare = new_spare();
         match self.disk.open(&spare)?.fill(self.segment_bytes) {
@@ -892,6 +901,18 @@ mod tests {
             append(&mut log, &[("k", &most)]);
         }
         assert_eq!(log.room_for_next(), 0, "the writer would have to fill one");
+    }
+
+    #[test]
+    fn spare_segments_that_are_not_needed_are_removed() {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut log, _, _) = open(dir.path(), 0);
+        let ended: Vec<u64> = (0..4).flat_map(|_| log.rotate().unwrap()).collect();
+        ended.into_iter().for_each(|it| log.spares().recycle(it, false).unwrap());
+        log.spares().trim().unwrap();
+        (0..READY_IF_BUSY).for_each(|_| _ = log.rotate().unwrap());
+        let names = log.disk.list().unwrap();
+        assert!(names.len() == 3 && names.iter().all(|it| is_segment(it)), "{names:?}");
     }
 
     #[test]

@@ -7,9 +7,9 @@ use super::state::Inner;
 use crate::clock;
 use crate::storage::error::StoreError;
 use crate::storage::locks::lock;
-use crate::storage::record;
 use crate::storage::shards::{self, DatabaseError};
 use crate::storage::wal::{self, Entry, Space};
+use crate::storage::{record, sorted};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -20,7 +20,7 @@ use tokio::sync::oneshot;
 
 /// Gaps are left alone until they are as much as so many segments, and one part in so many of what lies there.
 const GAPS_MIN: u64 = 2;
-const GAPS_PART: u64 = 3;
+const GAPS_PART: u64 = 6;
 
 /// A segment is worth it if its gaps are one part in so many of it.
 const WORTH_PART: u64 = 8;
@@ -32,10 +32,10 @@ const SEGMENTS_MAX: usize = 16;
 const SEGMENTS_MAX_IF_FULL: usize = 4;
 
 /// Bytes written again in a second as soon as there are too many gaps: requests go first. Twice as many gaps
-/// are closed eight times as fast.
-const BYTES_PER_SECOND: f64 = 8.0 * 1024.0 * 1024.0;
+/// are closed eight times as fast. So a store takes less room the fewer overwrites it has to keep up with.
+const BYTES_PER_SECOND: f64 = 2.0 * 1024.0 * 1024.0;
 /// The same if somebody asked for all there is.
-const BYTES_PER_SECOND_IF_ASKED: f64 = 8.0 * BYTES_PER_SECOND;
+const BYTES_PER_SECOND_IF_ASKED: f64 = 64.0 * 1024.0 * 1024.0;
 
 /// Bytes written again at once: a write waits for one such group.
 const MOVED_BYTES_MAX: usize = 256 * 1024;
@@ -95,6 +95,7 @@ impl Collector {
         if need != Need::Gaps {
             checkpoint(store)?; // what was deleted just now leaves gaps too
         }
+        let as_of = store.brought_in.load(Ordering::Acquire);
         let last = last_applied(store);
         let lying = store.shards.lying().map_err(|error| store.stop(&error))?;
         let written = self.candidates(store.segments.written(last), &lying, last);
@@ -109,6 +110,11 @@ impl Collector {
             store.wants_all.store(false, Ordering::Relaxed);
             return Ok(());
         }
+        // A slow round would take minutes to learn of a flood or a full disk. Either has another one asked for.
+        let is_outdated = || {
+            need == Need::Gaps
+                && (Need::of(store) != need || store.brought_in.load(Ordering::Acquire) != as_of)
+        };
         for segment in choice.segments {
             let lying = match self.hiding.contains(&segment) {
                 true => whole_lying_in(store, segment),
@@ -119,9 +125,14 @@ impl Collector {
             while !moving.is_empty() {
                 let bytes = write_again(store, &mut moving)?;
                 through = wal::segment_at(store.position.load(Ordering::Acquire));
-                pause(store, Duration::from_secs_f64(bytes as f64 / choice.bytes_per_second))?;
+                let least = if is_outdated() { BYTES_PER_SECOND_IF_ASKED } else { 0.0 };
+                let rate = choice.bytes_per_second.max(least);
+                pause(store, Duration::from_secs_f64(bytes as f64 / rate))?;
             }
             self.emptied.insert(segment, through);
+            if is_outdated() {
+                break;
+            }
         }
         if need == Need::Gaps { Ok(()) } else { checkpoint(store) }
     }
@@ -250,7 +261,7 @@ fn lying_in(store: &Inner, segment: u64) -> Result<Vec<Moved>, DatabaseError> {
         tracing::warn!(segment, %error, "a part of the log cannot be read");
         return Ok(Vec::new());
     }
-    there.sort_by(|(_, a, ..), (_, b, ..)| a.cmp(b)); // a page of the database is read once
+    there.sort_by_cached_key(|(_, key, ..)| sorted::head(key)); // a page of the database is read once
     let mut lying = Vec::new();
     for of in [Space::Records, Space::Hints] {
         let there = || there.iter().filter(|(space, ..)| *space == of);
@@ -322,7 +333,11 @@ mod tests {
         let chosen = |empty, need| choose(&lengths, &lying(empty), (16 * MIB, need), 16);
         assert!(chosen(1, Need::Gaps).segments.is_empty());
         let choice = chosen(8, Need::Gaps);
-        assert_eq!(choice.segments, [1, 2, 3, 4], "of 104 MiB of gaps 72 are allowed, and 54 left");
+        assert_eq!(
+            choice.segments,
+            [1, 2, 3, 4, 5, 6, 7],
+            "of 104 MiB of gaps 36 are allowed, and 27 left"
+        );
         assert!(choice.bytes_per_second > BYTES_PER_SECOND);
         assert!(chosen(1, Need::All).segments.is_empty(), "nothing is won by it");
         assert_eq!(chosen(4, Need::All).segments, [1, 2, 3, 4]);

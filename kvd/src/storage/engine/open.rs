@@ -25,13 +25,17 @@ use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::mpsc::Receiver;
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::sync::{Arc, Condvar, Mutex, RwLock, Weak};
 use std::thread::JoinHandle;
+use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, watch};
 
 /// Records that are shown as damaged at once.
 const SHOWN_AT_ONCE: usize = 10_000;
+
+/// When no segment was begun for so long, the room of spare ones is given back.
+const SPARES_KEPT_FOR: Duration = Duration::from_secs(30);
 
 /// Why a store cannot be opened.
 #[derive(Debug, thiserror::Error)]
@@ -284,16 +288,20 @@ fn show_gone(shards: &Shards, gone: &BTreeSet<u64>, applied: u64) -> Result<(), 
 /// Has a segment ready whenever the writer, which ends this by ending, has `taken` one. Not on a full disk: what is
 /// left there is for what cannot wait.
 fn keep_ready(store: &Weak<Inner>, spares: &Spares, taken: &Receiver<()>) {
-    loop {
-        let has_room = store.upgrade().is_none_or(|store| store.reserve.is_whole());
-        let prepared = if has_room { spares.prepare() } else { Ok(()) };
-        if let Err(error) = prepared {
-            store.upgrade().into_iter().for_each(|store| _ = store.stop(&error));
-            return;
-        }
-        if taken.recv().is_err() {
-            return;
-        }
+    let prepare = || match store.upgrade().is_none_or(|store| store.reserve.is_whole()) {
+        true => spares.prepare(),
+        false => Ok(()),
+    };
+    let mut outcome = prepare();
+    while outcome.is_ok() {
+        outcome = match taken.recv_timeout(SPARES_KEPT_FOR) {
+            Ok(()) => prepare(),
+            Err(RecvTimeoutError::Timeout) => spares.trim(),
+            Err(RecvTimeoutError::Disconnected) => return,
+        };
+    }
+    if let (Err(error), Some(store)) = (outcome, store.upgrade()) {
+        store.stop(&error);
     }
 }
 
