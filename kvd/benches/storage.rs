@@ -2,7 +2,8 @@
 //!
 //! Durable groups of random 1 KiB puts over a set larger than the caches, then point reads. Every
 //! engine does what a replica must: read the key's object, merge, write. The machine is shared:
-//! compare the columns of one run, not runs.
+//! compare the lines of one run, not runs. Each line is of a new store, so that none pays for what the one before left.
+//! `KVD_BENCH_SECONDS` says how long it takes (3), `KVD_BENCH_GROUP` that groups are of that size alone.
 //!
 //! `-- growth` instead says what a new key, a get and an overwrite cost kvd's store alone as keys become more.
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
@@ -25,9 +26,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+/// As in the daemon.
+#[cfg(feature = "jemalloc")]
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
 const KEYS: u64 = 200_000;
 const CACHE_BYTES: usize = 64 << 20;
-const RUN: Duration = Duration::from_secs(3);
 const TABLE: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("records");
 
 /// Something that makes a group of puts durable, and reads.
@@ -195,12 +200,18 @@ impl Ours {
     }
 }
 
+impl Drop for Ours {
+    fn drop(&mut self) {
+        self.store.close(); // or its threads would work on beside the next one
+    }
+}
+
 impl Engine for Ours {
     fn put(&mut self, keys: &[u64], version: u64) {
         let object = object(version);
-        let waiting: Vec<_> =
-            keys.iter().map(|k| self.store.merge(key(*k), object.clone())).collect();
-        waiting.into_iter().for_each(|synced| synced.blocking_recv().unwrap().unwrap());
+        // As the writes of one message between nodes are.
+        let objects = keys.iter().map(|it| (key(*it), object.clone())).collect();
+        self.store.merge_all(objects).blocking_recv().unwrap().unwrap();
     }
 
     fn get(&self, i: u64) -> bool {
@@ -309,42 +320,61 @@ fn random(state: &mut u64) -> u64 {
     *state
 }
 
-fn measure(name: &str, engine: &mut dyn Engine) {
+fn number_from_env(name: &str) -> Option<u64> {
+    std::env::var(name).ok().map(|it| it.parse().expect("a number"))
+}
+
+/// Has `measure` look at a new store of each engine, with all keys in it.
+fn with_each(names: &[&str], measure: impl Fn(&str, &mut dyn Engine)) {
     let all: Vec<u64> = (0..KEYS).collect();
-    all.chunks(500).for_each(|chunk| engine.put(chunk, 1));
-    engine.settle();
-    let (mut state, mut version) = (0x2545_f491_4f6c_dd1d, 2);
-    for group in [1, 8, 32, 128] {
-        let (before, started) = (used(), Instant::now());
-        let mut latencies = Vec::new();
-        while started.elapsed() < RUN {
-            let keys: Vec<u64> = (0..group).map(|_| random(&mut state) % KEYS).collect();
-            let at = Instant::now();
-            engine.put(&keys, version);
-            latencies.push(at.elapsed().as_micros() as u64);
-            version += 1;
-        }
-        let took = started.elapsed();
-        engine.settle(); // counted: what a put costs later is a cost of the put
-        let after = used();
-        let puts = latencies.len() * group;
-        latencies.sort_unstable();
-        let quantile = |q: f64| latencies[((latencies.len() - 1) as f64 * q) as usize];
-        println!(
-            "{name:<6} put x{group:<4} {:>9.0} puts/s {:>8} us p50 {:>8} us p99 {:>7.1} CPU us/put {:>7.1} B written/B",
-            puts as f64 / took.as_secs_f64(),
-            quantile(0.5),
-            quantile(0.99),
-            (after.cpu_us - before.cpu_us) as f64 / puts as f64,
-            (after.written - before.written) as f64 / (puts as f64 * 1100.0),
-        );
+    for &name in names {
+        let dir = tempfile::tempdir().unwrap();
+        let mut engine: Box<dyn Engine> = match name {
+            "kvd" => Box::new(Ours::open(dir.path())),
+            "redb" => Box::new(Redb::open(dir.path())),
+            _ => Box::new(Fjall::open(dir.path())),
+        };
+        all.chunks(500).for_each(|chunk| engine.put(chunk, 1));
+        engine.settle();
+        measure(name, &mut *engine);
     }
+}
+
+fn puts(name: &str, engine: &mut dyn Engine, group: usize, run: Duration) {
+    let (mut state, mut version) = (0x2545_f491_4f6c_dd1d, 2);
+    let (before, started) = (used(), Instant::now());
+    let mut latencies = Vec::new();
+    while started.elapsed() < run {
+        let keys: Vec<u64> = (0..group).map(|_| random(&mut state) % KEYS).collect();
+        let at = Instant::now();
+        engine.put(&keys, version);
+        latencies.push(at.elapsed().as_micros() as u64);
+        version += 1;
+    }
+    let took = started.elapsed();
+    engine.settle(); // counted: what a put costs later is a cost of the put
+    let after = used();
+    let puts = latencies.len() * group;
+    latencies.sort_unstable();
+    let quantile = |q: f64| latencies[((latencies.len() - 1) as f64 * q) as usize];
+    println!(
+        "{name:<6} put x{group:<4} {:>9.0} puts/s {:>8} us p50 {:>8} us p99 {:>7.1} CPU us/put {:>7.1} B written/B",
+        puts as f64 / took.as_secs_f64(),
+        quantile(0.5),
+        quantile(0.99),
+        (after.cpu_us - before.cpu_us) as f64 / puts as f64,
+        (after.written - before.written) as f64 / (puts as f64 * 1100.0),
+    );
+}
+
+fn gets(name: &str, engine: &dyn Engine, run: Duration) {
+    let mut state = 0x2545_f491_4f6c_dd1d;
     for (what, span) in [("hot", 10_000), ("all", KEYS)] {
         for i in 0..span {
             engine.get(i);
         }
         let (before, started, mut gets) = (used(), Instant::now(), 0);
-        while started.elapsed() < RUN {
+        while started.elapsed() < run {
             for _ in 0..1000 {
                 assert!(engine.get(random(&mut state) % span));
             }
@@ -424,31 +454,23 @@ fn growth(path: &Path, length: usize) {
 }
 
 fn main() {
-    let dir = tempfile::tempdir_in(
-        std::env::var_os("TMPDIR").map_or("/tmp".into(), std::path::PathBuf::from),
-    )
-    .unwrap();
     println!("{KEYS} keys of 1 KiB, caches of {} MiB", CACHE_BYTES >> 20);
     // `cargo bench -p kvd --bench storage -- kvd redb` runs these two alone.
     let asked: Vec<String> = std::env::args().skip(1).filter(|arg| !arg.starts_with('-')).collect();
     if asked == ["growth"] {
         for length in [1024, 100] {
-            let path = dir.path().join(length.to_string());
-            std::fs::create_dir(&path).unwrap();
-            growth(&path, length);
-            std::fs::remove_dir_all(&path).unwrap();
+            growth(tempfile::tempdir().unwrap().path(), length);
         }
         return;
     }
     let wanted = |name: &&str| asked.is_empty() || asked.iter().any(|asked| asked == name);
-    for name in ["kvd", "redb", "fjall"].into_iter().filter(wanted) {
-        let path = dir.path().join(name);
-        std::fs::create_dir(&path).unwrap();
-        match name {
-            "kvd" => measure(name, &mut Ours::open(&path)),
-            "redb" => measure(name, &mut Redb::open(&path)),
-            _ => measure(name, &mut Fjall::open(&path)),
-        }
-        std::fs::remove_dir_all(&path).unwrap();
+    let names: Vec<&str> = ["redb", "kvd", "fjall"].into_iter().filter(wanted).collect();
+    let run = Duration::from_secs(number_from_env("KVD_BENCH_SECONDS").unwrap_or(3));
+    let put =
+        |group: u64| with_each(&names, |name, engine| puts(name, engine, group as usize, run));
+    if let Some(group) = number_from_env("KVD_BENCH_GROUP") {
+        return put(group);
     }
+    [1, 8, 32, 128].into_iter().for_each(put);
+    with_each(&names, |name, engine| gets(name, engine, run));
 }
