@@ -4,6 +4,7 @@
 //!
 //! `KVD_BENCH_KEYS` says around how many keys it is measured (1,000,000 unless it says). A second cluster with a
 //! tenth of them takes turns with the first: what holds on a shared machine are the ratios of the two.
+//! `KVD_BENCH_REST_MINUTES` says how long the room on disk is watched after the last put (0).
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 use bytes::Bytes;
@@ -12,7 +13,7 @@ use proto::v1::{GetRequest, PutRequest};
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tests::measure::{Line, key, machine, number_from_env, warm};
 use tests::process::{Cluster, own_address};
 use tests::random_bytes;
@@ -106,9 +107,8 @@ fn compare(what: &str, both: [(&Bench, Op, u64); 2]) {
     let mut lines = Line::begin_both(both.map(|(bench, ..)| &bench.cluster));
     for _ in 0..TURNS {
         for ((bench, op, count), line) in both.into_iter().zip(&mut lines) {
-            if let Op::Get(_) = op {
-                warm(&bench.cluster); // each time: some systems take back pages all the while
-            }
+            // Each time: some systems take back pages all the while. A put reads no values.
+            warm(&bench.cluster, if let Op::Get(_) = op { "" } else { "shard" });
             bench.turn(line, (op, count / TURNS));
         }
     }
@@ -175,5 +175,11 @@ fn main() {
     let started = Instant::now();
     node.start();
     println!("killed under load, a node serves again after {} ms", started.elapsed().as_millis());
+    let minutes = number_from_env("KVD_BENCH_REST_MINUTES", 0);
+    for minute in 1..=minutes {
+        std::thread::sleep(Duration::from_secs(60));
+        print!("after {minute} min at rest:");
+        many.print_room();
+    }
     println!("\n{}", machine());
 }

@@ -86,7 +86,7 @@ fn compare(what: &str, both: [&Bench; 2], take: impl Fn(&Bench, &mut Line<'_>, u
     let mut lines = Line::begin_both(both.map(|bench| &bench.cluster));
     for turn in 0..TURNS {
         for (bench, line) in both.iter().zip(&mut lines) {
-            warm(&bench.cluster); // each time: some systems take back pages all the while
+            warm(&bench.cluster, ""); // each time: some systems take back pages all the while
             take(bench, line, turn);
         }
     }

@@ -1,12 +1,14 @@
 //! What the benchmarks share: keys, a fill, measuring in turns, quantiles, and a line about the machine.
 
-use crate::process::{Cluster, ok};
+use crate::process::{Cluster, binary, ok};
 use crate::random_bytes;
 use bytes::Bytes;
 use proto::client::Client;
 use proto::v1::PutRequest;
+use std::fs::File;
 use std::io::Read;
 use std::ops::Range;
+use std::path::PathBuf;
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -175,22 +177,44 @@ pub fn settle(cluster: &Cluster) {
     println!("the nodes are still busy after two minutes");
 }
 
-/// Reads what the nodes have stored, so that the system has it in memory as far as there is room: it may have
-/// been given back since it was written, and then a get would be a measure of the disk.
+/// Reads the nodes' files whose names have this prefix, so that the system has them in memory as far as there is room: they
+/// may have been evicted since they were written, and then a request would be a measure of the disk.
 ///
 /// # Panics
 /// If it cannot be read.
-pub fn warm(cluster: &Cluster) {
+pub fn warm(cluster: &Cluster, prefix: &str) {
     let mut piece = vec![0; 2 << 20];
-    for node in &cluster.nodes {
-        let files = std::fs::read_dir(node.data_dir.join("store")).expect("a node has a store");
-        for mut file in files.filter_map(|file| std::fs::File::open(file.ok()?.path()).ok()) {
-            // As nodes do, or what is written there later costs more.
-            #[cfg(target_os = "linux")]
-            rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::Random).expect("it is a file");
-            while file.read(&mut piece).expect("a file of the store is read") > 0 {}
-        }
+    for mut file in files(cluster, prefix) {
+        // As nodes do, or what is written there later costs more.
+        #[cfg(target_os = "linux")]
+        rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::Random).expect("it is a file");
+        while file.read(&mut piece).expect("a file of the store is read") > 0 {}
     }
+}
+
+/// Takes the nodes' files out of the system's memory.
+///
+/// # Panics
+/// If the system refuses.
+pub fn evict(cluster: &Cluster) {
+    for file in files(cluster, "") {
+        file.sync_data().expect("a file of the store is synced"); // dirty pages would stay
+        #[cfg(target_os = "linux")]
+        rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed).expect("it is a file");
+    }
+}
+
+fn files(cluster: &Cluster, prefix: &str) -> impl Iterator<Item = File> {
+    let stores = cluster.nodes.iter().map(|node| std::fs::read_dir(node.data_dir.join("store")));
+    let files = stores.flat_map(|store| store.expect("a node has a store").flatten());
+    let files = files.filter(move |file| file.file_name().to_string_lossy().starts_with(prefix));
+    files.filter_map(|file| File::open(file.path()).ok())
+}
+
+/// This build of kvd, and those that `KVD_BENCH_BESIDE` names.
+pub fn programs() -> Vec<PathBuf> {
+    let beside = std::env::var_os("KVD_BENCH_BESIDE");
+    [binary("kvd")].into_iter().chain(beside.iter().flat_map(std::env::split_paths)).collect()
 }
 
 /// What a process has of memory now, and the most it has had; KiB.

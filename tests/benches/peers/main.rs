@@ -21,8 +21,8 @@ use connection::Connection;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use tests::load::way::Way;
-use tests::measure::{cpu_us, machine, number_from_env, quantile_ms, settle};
-use tests::process::{Cluster, Node, binary, own_address};
+use tests::measure::{cpu_us, machine, number_from_env, programs, quantile_ms, settle};
+use tests::process::{Cluster, Node, own_address};
 use tests::{eventually, random_bytes};
 
 const AT_ONCE: usize = 64;
@@ -151,8 +151,6 @@ async fn kvd(cluster: &Cluster, name: &str, by_http: bool) -> Store {
 fn main() {
     let turns = number_from_env("KVD_BENCH_SECONDS", 5);
     println!("{}\n", machine());
-    let beside = std::env::var_os("KVD_BENCH_BESIDE");
-    let programs = [binary("kvd")].into_iter().chain(beside.iter().flat_map(std::env::split_paths));
     let start = |program: PathBuf| {
         let cluster = Cluster::start_with(3, |node| {
             own_address(node);
@@ -161,7 +159,7 @@ fn main() {
         settle(&cluster); // new nodes compare their copies at once, and then every ten minutes
         (cluster, program.file_name().unwrap().display().to_string())
     };
-    let builds: Vec<_> = programs.map(start).collect();
+    let builds: Vec<_> = programs().into_iter().map(start).collect();
     let (etcd, redis) = (servers::etcd(), servers::redis());
     for (name, servers) in [("etcd", &etcd), ("Redis", &redis)] {
         match servers {

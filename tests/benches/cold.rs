@@ -1,0 +1,71 @@
+//! `kvctl dump` and a fourth node, where the data is on disk and not in memory: N=3, 1 KiB values.
+//!
+//! `cargo build --release --workspace && cargo bench -p tests --bench cold`
+//!
+//! | variable | what | unless it says |
+//! |---|---|---|
+//! | `KVD_BENCH_KEYS` | how many values | 600000 |
+//! | `KVD_BENCH_CGROUP` | directory of a control group that limits the memory of all nodes together | none: what was read once stays cached |
+//! | `KVD_BENCH_BESIDE` | other builds of kvd to measure, separated by colons | none |
+#![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
+
+use std::path::Path;
+use std::time::Instant;
+use tests::measure::{Used, evict, fill, machine, number_from_env, programs, settle};
+use tests::process::{Cluster, Node, ok};
+use tests::topology::throttle;
+
+const VALUE_BYTES: usize = 1024;
+
+/// Starts a node in the control group, if there is one.
+fn start_confined(node: &mut Node) {
+    node.start();
+    if let Some(group) = std::env::var_os("KVD_BENCH_CGROUP") {
+        std::fs::write(Path::new(&group).join("cgroup.procs"), node.pid().to_string()).unwrap();
+    }
+}
+
+/// Runs kvctl and prints a line; returns its output.
+fn measure(cluster: &Cluster, what: &str, args: &[&str]) -> Vec<u8> {
+    evict(cluster);
+    let (before, started) = (Used::by(cluster), Instant::now());
+    let output = ok(cluster.kvctl(args));
+    let (took, after) = (started.elapsed(), Used::by(cluster));
+    println!(
+        "  {what:<6} {:>6.1} s {:>6.1} s of CPU {:>6} MiB read",
+        took.as_secs_f64(),
+        (after.cpu_us - before.cpu_us) as f64 / 1e6,
+        (after.read_bytes - before.read_bytes) >> 20,
+    );
+    output
+}
+
+fn main() {
+    let keys = number_from_env("KVD_BENCH_KEYS", 600_000);
+    println!("{}\n", machine());
+    for program in programs() {
+        println!("{}", program.display());
+        let prepare = |node: &mut Node| {
+            (node.program, node.cache_mib) = (Some(program.clone()), 16);
+            node.env.push(("KVD_WRITE_BUFFER_MIB", "8".into()));
+        };
+        let mut cluster = Cluster::start_with(3, prepare);
+        fill(&cluster, &[0, 1, 2].map(|at| cluster.client(at)), 0..keys, VALUE_BYTES);
+        for node in &mut cluster.nodes {
+            node.stop(); // memory that it has would not count in the group
+            start_confined(node);
+        }
+        (0..3).for_each(|at| cluster.wait_until_up(at, &["n1", "n2", "n3"]));
+        settle(&cluster);
+        let rows = measure(&cluster, "dump", &["dump", "--timeout", "60s"]);
+        assert_eq!(rows.split_inclusive(|byte| *byte == b'\n').count() as u64, keys);
+
+        throttle(&cluster, &cluster.client(0), 0); // not at all
+        let mut node = Node::new(cluster.dir(), "n4");
+        prepare(&mut node);
+        start_confined(&mut node);
+        let member = format!("n4={}", node.address);
+        cluster.nodes.push(node);
+        measure(&cluster, "join", &["nodes", "add", &member, "--yes"]);
+    }
+}
