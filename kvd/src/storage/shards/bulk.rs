@@ -4,7 +4,7 @@
 
 use super::DatabaseError;
 use bytes::Bytes;
-use redb::{ReadableTable, Table};
+use redb::{Database, ReadableTable, Table, WriteTransaction};
 use std::ops::Bound;
 
 const PAGE_BYTES: usize = 4096;
@@ -21,13 +21,41 @@ type Bytewise<'a> = Table<'a, &'static [u8], &'static [u8]>;
 /// Key and value; an empty value removes the key.
 pub(super) type Entry<'a> = (&'a [u8], &'a [u8]);
 
+/// How entries get into a table.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Method {
+    /// By rewriting their range, where that pays. Only within [`begin_with`].
+    Rewrite,
+    /// One by one.
+    Insert,
+}
+
+/// Begins a transaction with what `work` writes. A damaged key in a branch page leads a rewrite astray, and that shows
+/// only halfway: then the transaction is rolled back, and `work` inserts.
+pub(super) fn begin_with<T>(
+    database: &Database,
+    mut work: impl FnMut(&WriteTransaction, Method) -> Result<T, DatabaseError>,
+) -> Result<(WriteTransaction, T), DatabaseError> {
+    let transaction = database.begin_write()?;
+    match work(&transaction, Method::Rewrite) {
+        Err(DatabaseError::UnorderedKey) => transaction.abort()?,
+        outcome => return Ok((transaction, outcome?)),
+    }
+    let transaction = database.begin_write()?;
+    let outcome = work(&transaction, Method::Insert)?;
+    Ok((transaction, outcome))
+}
+
 /// Writes entries, and tells `replaced` of each with the value that its key had.
 pub(super) fn write(
     table: &mut Bytewise<'_>,
     entries: &[Entry<'_>],
+    method: Method,
     mut replaced: impl FnMut(Entry<'_>, Option<Bytes>) -> Result<(), DatabaseError>,
 ) -> Result<(), DatabaseError> {
-    if let Some(range) = Range::to_rewrite(table, entries)? {
+    if method == Method::Rewrite
+        && let Some(range) = Range::to_rewrite(table, entries)?
+    {
         return range.rewrite(table, entries, replaced);
     }
     for &(key, value) in entries {
@@ -47,10 +75,8 @@ struct Range<'a> {
 }
 
 impl<'a> Range<'a> {
-    /// The range of these entries; `None`: they are to be inserted one by one.
-    ///
-    /// So they are where a key in or near it is out of order, by a flipped bit. It would mislead the cursor, and what is
-    /// damage to one page would become damage to the whole range.
+    /// The range of these entries; `None`: they are too far apart, or a key in or near it is out of order by a flipped
+    /// bit. That would mislead the cursor, and damage to one page would become damage to the whole range.
     fn to_rewrite(
         table: &Bytewise<'_>,
         entries: &[Entry<'a>],
@@ -112,7 +138,15 @@ impl<'a> Range<'a> {
         let bytes = Bytes::from(self.bytes);
         let entry = |&[key, value, end]: &[usize; 3]| (&bytes[key..value], &bytes[value..end]);
         let mut olds = self.offsets.iter().map(entry).peekable();
-        table.retain_in(self.first..=self.last, |_, _| false)?;
+        // redb seeks anew as it removes, and trusts where it lands: nothing but what was copied may go.
+        let (mut copied, mut is_astray) = (olds.clone(), false);
+        table.retain_in(self.first..=self.last, |key, _| {
+            is_astray |= copied.next().is_none_or(|old| old.0 != key);
+            is_astray
+        })?;
+        if is_astray || copied.next().is_some() {
+            return Err(DatabaseError::UnorderedKey);
+        }
         let mut cursor = table.lower_bound_mut(Bound::Included(self.first))?;
         for &(key, value) in entries {
             while let Some((key, value)) = olds.next_if(|old| old.0 < key) {
@@ -150,8 +184,8 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
     use redb::backends::InMemoryBackend;
-    use redb::{Database, ReadableTableMetadata};
-    use std::collections::BTreeMap;
+    use redb::{ReadableTableMetadata, StorageBackend};
+    use std::collections::{BTreeMap, BTreeSet};
 
     type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 
@@ -173,13 +207,15 @@ mod tests {
 
     /// Returns what was replaced.
     fn commit(database: &Database, map: &Map) -> Vec<Option<Vec<u8>>> {
-        let (transaction, mut olds) = (database.begin_write().unwrap(), Vec::new());
-        let written =
-            write(&mut transaction.open_table(RECORDS).unwrap(), &entries(map), |_, old| {
+        let written = begin_with(database, |transaction, method| {
+            let mut olds = Vec::new();
+            write(&mut transaction.open_table(RECORDS)?, &entries(map), method, |_, old| {
                 olds.push(old.map(Vec::from));
                 Ok(())
-            });
-        written.unwrap();
+            })?;
+            Ok(olds)
+        });
+        let (transaction, olds) = written.unwrap();
         transaction.commit().unwrap();
         olds
     }
@@ -211,28 +247,57 @@ mod tests {
         assert!(!is_rewritten(&database, &numbered((0..6000).step_by(30))));
     }
 
+    /// The file of a table with so many keys.
+    fn file_of(keys: usize) -> Vec<u8> {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        commit(&Database::create(&file).unwrap(), &numbered(0..keys));
+        std::fs::read(file).unwrap()
+    }
+
+    /// Its database, with the key that begins `at` made less than all others, and greater.
+    fn damaged(file: &[u8], at: usize) -> [Database; 2] {
+        [b"c", b"o"].map(|byte| {
+            let memory = InMemoryBackend::new();
+            memory.set_len(file.len() as u64).unwrap();
+            memory.write(0, file).unwrap();
+            memory.write(at as u64, byte).unwrap();
+            Database::builder().create_with_backend(memory).unwrap()
+        })
+    }
+
     #[test]
-    fn a_key_that_is_out_of_order_hides_no_more_than_its_page() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("file");
-        commit(&Database::create(&path).unwrap(), &numbered((0..2000).step_by(2)));
-        let sound = std::fs::read(&path).unwrap();
-        let more = numbered((501..1500).step_by(2));
-        for (number, byte) in [490, 500, 502, 1000, 1498, 1500, 1510]
-            .into_iter()
-            .flat_map(|it| [(it, b'c'), (it, b'o')])
-        {
-            // Beside the next key: there it is in a leaf.
-            let (pair, mut damaged) = ([key(number), key(number + 2)].concat(), sound.clone());
-            damaged[sound.windows(pair.len()).position(|it| it == pair).unwrap()] = byte;
-            std::fs::write(&path, damaged).unwrap();
-            let database = Database::open(&path).unwrap();
-            commit(&database, &more);
-            let hidden = look(&database, |table| {
-                let all = (0..2000).step_by(2).chain((501..1500).step_by(2));
-                all.filter(|it| table.get(&key(*it)[..]).unwrap().is_none()).count()
-            });
-            assert!((1..=50).contains(&hidden), "key {number} hides {hidden}");
+    fn no_range_is_rewritten_around_a_key_that_is_out_of_order() {
+        let file = file_of(400);
+        for number in [102, 150, 197] {
+            let in_leaf = [key(number), key(number + 1)].concat();
+            let at = file.windows(in_leaf.len()).position(|it| it == in_leaf).unwrap();
+            for database in damaged(&file, at) {
+                assert!(!is_rewritten(&database, &numbered(100..200)), "key {number}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_damaged_branch_costs_no_entry() {
+        const BRANCH: u8 = 2;
+        let file = file_of(400);
+        let is_in_branch = |at: &usize| {
+            file[at / PAGE_BYTES * PAGE_BYTES] == BRANCH && file[*at..].starts_with(b"key-")
+        };
+        let separators: Vec<usize> = (0..file.len()).filter(is_in_branch).collect();
+        assert!(separators.len() > 10);
+        for (at, first) in separators.into_iter().flat_map(|at| [(at, 10), (at, 290)]) {
+            for database in damaged(&file, at) {
+                let more = numbered(first..first + 110);
+                if !is_rewritten(&database, &more) {
+                    continue; // the first seek met it
+                }
+                commit(&database, &more);
+                let left = look(&database, |table| -> BTreeSet<Vec<u8>> {
+                    table.iter().unwrap().map(|it| it.unwrap().0.value().to_vec()).collect()
+                });
+                assert_eq!(left.len(), 400, "byte {at}, from key {first}");
+            }
         }
     }
 

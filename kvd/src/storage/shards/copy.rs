@@ -7,6 +7,7 @@
 //! copied. A crash leaves the old file, or by its name the new one, which held the same; a copy that
 //! was not finished is removed when the node opens.
 
+use super::bulk::Method;
 use super::runs::{self, RUNS};
 use super::tables::{self, HINTS, RECORDS, table};
 use super::{
@@ -231,7 +232,10 @@ fn write<'a>(
     records: impl Iterator<Item = (&'a [u8], &'a [u8])>,
 ) -> Result<(), DatabaseError> {
     match space {
-        Space::Records => tables::write_records(transaction, records)?.write(transaction),
+        Space::Records => {
+            tables::write_records(transaction, &records.collect::<Vec<_>>(), Method::Insert)?
+                .write(transaction)
+        }
         Space::Hints => tables::write_hints(transaction, records),
     }
 }

@@ -4,8 +4,8 @@ use super::keys::{self, Keys};
 use super::runs::{self, RUNS, Runs};
 use super::view::View;
 use super::{
-    Brought, DatabaseError, META, META_APPLIED, META_KEYS, META_SHARD, ShardError, array, fact_key,
-    guarded, part, refusal, tables,
+    Brought, DatabaseError, META, META_APPLIED, META_KEYS, META_SHARD, ShardError, array, bulk,
+    fact_key, guarded, part, refusal, tables,
 };
 use crate::storage::disk::{Backend, Disk};
 use crate::storage::locks::{lock, read, write};
@@ -80,13 +80,15 @@ impl Shard {
         Arc::clone(&read(&self.runs))
     }
 
-    /// Writes records into its table. Whatever gets there by another way is not found.
-    pub(super) fn write_records<'a>(
+    /// Begins a transaction that writes records into its table. Whatever gets there by another way is not found.
+    pub(super) fn begin_with<'a>(
         &self,
-        transaction: &WriteTransaction,
-        records: impl Iterator<Item = (&'a [u8], &'a [u8])>,
-    ) -> Result<tables::Lying, DatabaseError> {
-        tables::write_records(transaction, records.inspect(|(key, _)| self.keys.add(key)))
+        records: impl Iterator<Item = bulk::Entry<'a>>,
+    ) -> Result<(WriteTransaction, tables::Lying), DatabaseError> {
+        let records: Vec<_> = records.inspect(|(key, _)| self.keys.add(key)).collect();
+        bulk::begin_with(self, |transaction, method| {
+            tables::write_records(transaction, &records, method)
+        })
     }
 
     /// Brings in what a layer has for it.
@@ -104,17 +106,18 @@ impl Shard {
         // Without runs the table tells how many records there are, after a crash between two pieces too.
         let tells_itself = run.is_none() && self.runs().is_empty();
         loop {
-            let mut transaction = self.begin_write()?;
+            let mut transaction = if let Some(run) = &mut run {
+                let transaction = self.begin_write()?;
+                run.write(&transaction, &*self.view(Space::Records)?, &mut records)?;
+                transaction
+            } else {
+                let (transaction, lying) = self.begin_with(records.by_ref().take(PIECE_RECORDS))?;
+                lying.write(&transaction)?;
+                transaction
+            };
             transaction.set_quick_repair(true);
             if tells_itself {
                 transaction.open_table(META)?.remove(META_KEYS)?;
-            }
-            match &mut run {
-                Some(run) => run.write(&transaction, &*self.view(Space::Records)?, &mut records)?,
-                None => {
-                    let piece = records.by_ref().take(PIECE_RECORDS);
-                    self.write_records(&transaction, piece)?.write(&transaction)?;
-                }
             }
             if records.peek().is_none() {
                 tables::write_hints(&transaction, hints.by_ref().take(PIECE_RECORDS))?;

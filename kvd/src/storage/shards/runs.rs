@@ -373,10 +373,9 @@ impl Shard {
         }
         let records = merged(&blocks, &runs, merging.through.as_deref(), MERGED_AT_ONCE)?;
         let is_last = records.len() < MERGED_AT_ONCE;
-        let mut transaction = self.begin_write()?;
-        transaction.set_quick_repair(true);
         let pairs = records.iter().map(|(key, value)| (&key[..], &value[..]));
-        let _ = self.write_records(&transaction, pairs)?; // it was counted when the runs were written
+        let (mut transaction, _) = self.begin_with(pairs)?; // it was counted when the runs were written
+        transaction.set_quick_repair(true);
         if is_last {
             let mut blocks = transaction.open_table(RUNS)?;
             blocks.retain_in(..place(merging.newest + 1, 0), |_, _| false)?;

@@ -3,8 +3,9 @@
 //! the records they are derived from, in the same transaction, by what the record was and what it
 //! is now: so replaying a log that was applied already changes nothing.
 
+use super::DatabaseError;
+use super::bulk::{self, Entry, Method};
 use super::runs::RUNS;
-use super::{DatabaseError, bulk};
 use crate::dynamo::merkle::{LEAF_BITS, Leaf, Span};
 use crate::storage::record::{self, Derived, Place};
 use crate::storage::stretch::LOOKS_MAX;
@@ -188,15 +189,16 @@ fn derive(stored_key: &[u8], stored: &[u8]) -> Derived {
 
 /// Writes records of one file; an empty one is taken away. Returns what then lies elsewhere in the log than the table
 /// had it.
-pub(super) fn write_records<'a>(
+pub(super) fn write_records(
     transaction: &WriteTransaction,
-    records: impl Iterator<Item = (&'a [u8], &'a [u8])>,
+    records: &[Entry<'_>],
+    method: Method,
 ) -> Result<Lying, DatabaseError> {
     let (mut changes, mut lying) = (Changes::default(), Lying::default());
     let mut table = transaction.open_table(RECORDS)?;
     let mut tombstones = transaction.open_table(TOMBSTONES)?;
     let mut ends = transaction.open_table(ENDS)?;
-    bulk::write(&mut table, &records.collect::<Vec<_>>(), |(key, value), old| {
+    bulk::write(&mut table, records, method, |(key, value), old| {
         let place = old.as_ref().and_then(|old| record::place(key, old));
         lying.change(key, place, record::place(key, value));
         let Some(leaf) = TreeKey::of(key) else { return Ok(()) };
@@ -227,7 +229,7 @@ pub(super) fn write_records<'a>(
         }
         Ok(())
     })?;
-    write_leaves(&mut transaction.open_table(TREE)?, &table, &changes)?;
+    write_leaves(&mut transaction.open_table(TREE)?, &table, &changes, method)?;
     Ok(lying)
 }
 
@@ -235,6 +237,7 @@ fn write_leaves(
     tree: &mut Table<'_, &'static [u8], &'static [u8]>,
     records: &impl ReadableTable<&'static [u8], &'static [u8]>,
     changes: &Changes,
+    method: Method,
 ) -> Result<(), DatabaseError> {
     let mut leaves = Vec::with_capacity(changes.grown.len());
     // A record that only moved in the log changes none.
@@ -256,7 +259,7 @@ fn write_leaves(
         leaves.push((key, (!leaf.is_empty()).then(|| leaf_bytes(leaf))));
     }
     let leaves = leaves.iter().map(|(key, leaf)| (&key.0[..], leaf.as_slice().as_flattened()));
-    bulk::write(tree, &leaves.collect::<Vec<_>>(), |_, _| Ok(()))
+    bulk::write(tree, &leaves.collect::<Vec<_>>(), method, |_, _| Ok(()))
 }
 
 /// A leaf built from its records.
@@ -343,7 +346,7 @@ mod tests {
         let key = Key::new(KeyspaceId::of("default"), Bytes::from_static(b"k")).unwrap();
         let key = record::stored_key(&key);
         let value = record::encode(&key, &Object::default());
-        let lying = write_records(&transaction, [(&key[..], &value[..])].into_iter()).unwrap();
+        let lying = write_records(&transaction, &[(&key, &value)], Method::Insert).unwrap();
         lying.write(&transaction).unwrap();
         let place = TreeKey::of(&key).unwrap();
         let stored = || {
