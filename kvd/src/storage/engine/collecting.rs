@@ -110,11 +110,11 @@ impl Collector {
             store.wants_all.store(false, Ordering::Relaxed);
             return Ok(());
         }
-        // A slow round would take minutes to learn of a flood or a full disk. Either has another one asked for.
-        let is_outdated = || {
-            need == Need::Gaps
-                && (Need::of(store) != need || store.brought_in.load(Ordering::Acquire) != as_of)
-        };
+        // A slow round would take minutes to learn of a full disk, or of the gaps that a flood leaves. So it ends early,
+        // and the thread that makes checkpoints asks for the next.
+        let is_urgent = || need == Need::Gaps && Need::of(store) != need;
+        let is_outdated =
+            || need == Need::Gaps && store.brought_in.load(Ordering::Acquire) != as_of;
         for segment in choice.segments {
             let lying = match self.hiding.contains(&segment) {
                 true => whole_lying_in(store, segment),
@@ -125,12 +125,12 @@ impl Collector {
             while !moving.is_empty() {
                 let bytes = write_again(store, &mut moving)?;
                 through = wal::segment_at(store.position.load(Ordering::Acquire));
-                let least = if is_outdated() { BYTES_PER_SECOND_IF_ASKED } else { 0.0 };
+                let least = if is_urgent() { BYTES_PER_SECOND_IF_ASKED } else { 0.0 };
                 let rate = choice.bytes_per_second.max(least);
                 pause(store, Duration::from_secs_f64(bytes as f64 / rate))?;
             }
             self.emptied.insert(segment, through);
-            if is_outdated() {
+            if is_urgent() || is_outdated() {
                 break;
             }
         }
@@ -228,12 +228,15 @@ fn choose(
     let is_worth_it = |segment: &u64| gaps_in(segment) * WORTH_PART >= written[segment];
     let mut worth: Vec<u64> = written.keys().copied().filter(is_worth_it).collect();
     worth.sort_by_key(|segment| lies(segment) * 1000 / written[segment].max(1));
-    let (mut segments, mut won) = (Vec::new(), 0);
-    for segment in worth.into_iter().take(max.min(fit)) {
-        if won < goal {
-            won += gaps_in(&segment);
-            segments.push(segment);
+    let (mut segments, mut won, mut taken) = (Vec::new(), 0, 0);
+    for segment in worth {
+        // Counted in whole segments, rounded: a quiet node leaves a short one every minute, and those are the emptiest.
+        taken += written[&segment].min(segment_bytes);
+        if won >= goal || (taken + segment_bytes / 2) / segment_bytes > max.min(fit) as u64 {
+            break;
         }
+        won += gaps_in(&segment);
+        segments.push(segment);
     }
     if won < segment_bytes {
         segments.clear();
@@ -344,6 +347,18 @@ mod tests {
         assert_eq!(chosen(4, Need::Room).segments, [1, 2], "a full disk has room for little");
         let squeezed = |fit| choose(&lengths, &lying(4), (16 * MIB, Need::Room), fit).segments;
         assert_eq!((squeezed(2), squeezed(1)), (vec![1, 2], vec![]));
+    }
+
+    #[test]
+    fn short_segments_of_a_quiet_hour_do_not_keep_long_ones_from_being_emptied() {
+        let all =
+            |short, long| (1..=80).map(|it| (it, if it <= 60 { short } else { long })).collect();
+        let (written, lying) = (all(8192, 16 * MIB), all(1024, 8 * MIB));
+        for need in [Need::Gaps, Need::All, Need::Room] {
+            let chosen = choose(&written, &lying, (16 * MIB, need), 4).segments;
+            let long = chosen.iter().filter(|segment| **segment > 60).count();
+            assert!((2..=4).contains(&long), "{need:?}: {chosen:?}");
+        }
     }
 
     #[test]
