@@ -468,11 +468,9 @@ impl Spares {
         Ok(())
     }
 
-    /// Makes sure there are segments ready, so that the writer need not wait for one to be made. Where there
-    /// is no room the writer sees to it, who can have the reserve given up.
-    pub fn prepare(&self) -> io::Result<()> {
-        let missing = self.ready.load(Ordering::Relaxed).saturating_sub(self.names().len());
-        (0..missing).try_for_each(|_| self.make())
+    /// Whether as many are ready as there are to be.
+    pub fn are_enough(&self) -> bool {
+        self.names().len() >= self.ready.load(Ordering::Relaxed)
     }
 
     /// Removes all but those that a busy log keeps ready.
@@ -484,7 +482,12 @@ impl Spares {
         surplus.iter().try_for_each(|name| self.disk.remove(name))
     }
 
-    fn make(&self) -> io::Result<()> {
+    /// Makes one more unless there are enough, so that the writer need not wait for that. Where there is no room the
+    /// writer sees to it, who can have the reserve given up.
+    pub fn prepare(&self) -> io::Result<()> {
+        if self.are_enough() {
+            return Ok(());
+        }
         let spare = new_spare();
         match self.disk.open(&spare)?.fill(self.segment_bytes) {
             Err(error) if is_full(&error) => return self.disk.remove(&spare),
@@ -897,7 +900,9 @@ mod tests {
         let (mut log, _, _) = open(dir.path(), 0);
         let most = vec![9; SEGMENT_BYTES as usize * 2 / 3];
         for _ in 0..3 {
-            log.spares().prepare().unwrap();
+            while !log.spares().are_enough() {
+                log.spares().prepare().unwrap();
+            }
             append(&mut log, &[("k", &most)]);
         }
         assert_eq!(log.room_for_next(), 0, "the writer would have to fill one");

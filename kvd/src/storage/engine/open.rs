@@ -285,17 +285,27 @@ fn show_gone(shards: &Shards, gone: &BTreeSet<u64>, applied: u64) -> Result<(), 
     Ok(())
 }
 
-/// Has a segment ready whenever the writer, which ends this by ending, has `taken` one. Not on a full disk: what is
-/// left there is for what cannot wait.
+/// Makes up for spare segments that were taken. Not on a full disk: what is left there is for what cannot wait.
+fn replenish(store: &Weak<Inner>, spares: &Spares) -> io::Result<()> {
+    let has_room = || store.upgrade().is_some_and(|store| store.reserve.is_whole());
+    let prepare = || if has_room() { spares.prepare() } else { Ok(()) };
+    prepare()?;
+    if spares.are_enough() {
+        return Ok(());
+    }
+    // Two at once would take all the margin that the reserve leaves.
+    if let Some(store) = store.upgrade() {
+        store.reserve.ensure_room_for_log(store.options.segment_bytes)?;
+    }
+    prepare()
+}
+
+/// Has segments ready whenever the writer, which ends this by ending, has `taken` one; and fewer while it takes none.
 fn keep_ready(store: &Weak<Inner>, spares: &Spares, taken: &Receiver<()>) {
-    let prepare = || match store.upgrade().is_none_or(|store| store.reserve.is_whole()) {
-        true => spares.prepare(),
-        false => Ok(()),
-    };
-    let mut outcome = prepare();
+    let mut outcome = replenish(store, spares);
     while outcome.is_ok() {
         outcome = match taken.recv_timeout(SPARES_KEPT_FOR) {
-            Ok(()) => prepare(),
+            Ok(()) => replenish(store, spares),
             Err(RecvTimeoutError::Timeout) => spares.trim(),
             Err(RecvTimeoutError::Disconnected) => return,
         };
