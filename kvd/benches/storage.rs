@@ -4,6 +4,7 @@
 //! engine does what a replica must: read the key's object, merge, write. The machine is shared:
 //! compare the lines of one run, not runs. Each line is of a new store, so that none pays for what the one before left.
 //! `KVD_BENCH_SECONDS` says how long it takes (3), `KVD_BENCH_GROUP` that groups are of that size alone.
+//! Three seconds are a burst: it takes some thirty for collection and compactions to have their full share.
 //!
 //! `-- growth` instead says what a new key, a get and an overwrite cost kvd's store alone as keys become more.
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
@@ -143,6 +144,9 @@ impl DiskFile for CountedFile {
     }
     fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         self.0.read_at(offset, out)
+    }
+    fn read_or_prefetch(&self, offset: u64, out: &mut [u8]) -> bool {
+        self.0.read_or_prefetch(offset, out)
     }
     fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         let written = if self.2 { &self.1.log } else { &self.1.database };
@@ -320,6 +324,17 @@ fn random(state: &mut u64) -> u64 {
     *state
 }
 
+/// Waits until an engine's own threads hardly work any more, ten seconds at most.
+fn wait_until_quiet() {
+    for _ in 0..20 {
+        let before = used().cpu_us;
+        std::thread::sleep(Duration::from_millis(500));
+        if used().cpu_us - before <= 10_000 {
+            return;
+        }
+    }
+}
+
 fn number_from_env(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|it| it.parse().expect("a number"))
 }
@@ -336,6 +351,7 @@ fn with_each(names: &[&str], measure: impl Fn(&str, &mut dyn Engine)) {
         };
         all.chunks(500).for_each(|chunk| engine.put(chunk, 1));
         engine.settle();
+        wait_until_quiet();
         measure(name, &mut *engine);
     }
 }
@@ -352,7 +368,8 @@ fn puts(name: &str, engine: &mut dyn Engine, group: usize, run: Duration) {
         version += 1;
     }
     let took = started.elapsed();
-    engine.settle(); // counted: what a put costs later is a cost of the put
+    engine.settle();
+    wait_until_quiet(); // counted: what a put costs later is a cost of the put
     let after = used();
     let puts = latencies.len() * group;
     latencies.sort_unstable();
