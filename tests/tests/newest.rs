@@ -30,6 +30,22 @@ fn a_key_put_again_and_again_without_a_context_has_one_value() {
     assert_eq!(text(&ok(cluster.kvctl_via(2, &["get", "-k", "sessions", "k"]))), "back");
 }
 
+/// The last replica acknowledges a batch after the client has received its response.
+#[test]
+fn a_late_acknowledgement_of_a_batch_does_not_crash_the_coordinator() {
+    let mut cluster = Cluster::start(3);
+    create(&cluster);
+    for round in 0..50 {
+        let body = format!(r#"{{"key":"k{round}","value":"1"}}"#);
+        let target = ("POST", "/v1/kv/sessions");
+        let response = tests::http::ask(&cluster.nodes[0].address, target, &[], body.as_bytes());
+        assert_eq!((response.status, response.header("kvd-failed")), (200, ""));
+    }
+    for node in &mut cluster.nodes {
+        assert!(node.stop().success(), "{}", node.log());
+    }
+}
+
 /// One node is ten days ahead, one ten days behind. Nothing is tried again: what a client tried twice is
 /// as new as the clocks of both nodes say.
 #[test]

@@ -260,7 +260,8 @@ async fn send(node: &Arc<Node>, made: Vec<OneMade>, own_disk: OwnDisk) -> Vec<En
     }
     // Before the answer: else a load would leave more of them behind than the disk takes.
     sending.keep_hints().await;
-    let newer = std::mem::take(&mut sending.newer);
+    // Cloned because replicas that acknowledge after the response still record their ranks.
+    let newer = sending.newer.clone();
     node.spawn_here(sending.finish());
     let outcomes = made.into_iter().zip(newer).zip(is_met).map(|((one, newer), is_met)| {
         let own_disk = own_disk.clone();
