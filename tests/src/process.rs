@@ -44,8 +44,13 @@ pub struct Node {
     pub env: Vec<(&'static str, String)>,
     /// What is run, if not the `kvd` of this build.
     pub program: Option<PathBuf>,
+    /// Whether the test makes the node panic or exit on purpose. Otherwise either fails the test.
+    pub may_fail: bool,
     log: PathBuf,
     child: Option<Child>,
+    /// Whether the test has waited for the current process to exit.
+    is_exit_expected: bool,
+    unexpected_exit: Option<ExitStatus>,
 }
 
 impl Node {
@@ -60,7 +65,10 @@ impl Node {
             env: Vec::new(),
             program: None,
             log: dir.join(format!("{name}.log")),
+            may_fail: false,
             child: None,
+            is_exit_expected: false,
+            unexpected_exit: None,
         }
     }
 
@@ -94,6 +102,7 @@ impl Node {
         self.spawn();
         eventually(&format!("{} to answer", self.name), || {
             if self.has_ended().is_some() {
+                self.is_exit_expected = true;
                 return Some(false);
             }
             // It takes its port before it opens its store.
@@ -104,6 +113,8 @@ impl Node {
 
     fn spawn(&mut self) {
         assert!(self.child.is_none() || self.has_ended().is_some(), "{} runs already", self.name);
+        self.note_exit();
+        self.is_exit_expected = false;
         let log = File::options().create(true).append(true).open(&self.log).expect("a log file");
         let child = Command::new(self.program.clone().unwrap_or_else(|| binary("kvd")))
             .args(["--listen", &self.address, "--log", "kvd=debug,info"])
@@ -121,6 +132,7 @@ impl Node {
 
     /// kill -9.
     pub fn kill(&mut self) {
+        self.note_exit();
         if let Some(mut child) = self.child.take() {
             child.kill().expect("a child can be killed");
             child.wait().expect("a killed child ends");
@@ -129,6 +141,7 @@ impl Node {
 
     /// SIGTERM, and the exit status it leads to.
     pub fn stop(&mut self) -> ExitStatus {
+        self.note_exit();
         self.signal(Signal::TERM);
         let mut child = self.child.take().expect("it runs");
         eventually(&format!("{} to stop", self.name), || child.try_wait().expect("it is our child"))
@@ -147,6 +160,7 @@ impl Node {
 
     /// Waits until it has ended by itself.
     pub fn wait_for_end(&mut self) -> ExitStatus {
+        self.is_exit_expected = true;
         eventually(&format!("{} to end", self.name), || self.has_ended())
     }
 
@@ -159,11 +173,29 @@ impl Node {
     pub fn log(&self) -> String {
         fs::read_to_string(&self.log).unwrap_or_default()
     }
+
+    /// Describes a panic or an exit that the test did not expect, in any run of this node.
+    pub fn failure(&mut self) -> Option<String> {
+        self.note_exit();
+        let log = self.log();
+        let panic = log.lines().find(|line| line.contains("panicked")).map(str::to_owned);
+        let exit = self.unexpected_exit.map(|status| format!("exited unexpectedly ({status})"));
+        panic.or(exit).filter(|_| !self.may_fail).map(|what| format!("{}: {what}", self.name))
+    }
+
+    /// A node that is removed from its cluster exits successfully on its own.
+    fn note_exit(&mut self) {
+        let failed = self.has_ended().filter(|status| !status.success() && !self.is_exit_expected);
+        self.unexpected_exit = self.unexpected_exit.or(failed);
+    }
 }
 
 impl Drop for Node {
     fn drop(&mut self) {
         self.kill();
+        if let Some(failure) = self.failure().filter(|_| !std::thread::panicking()) {
+            panic!("{failure}\n{}", self.log());
+        }
     }
 }
 
@@ -325,7 +357,9 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        if !std::thread::panicking() {
+        // Before the directory is removed, because the logs are in it.
+        let failures: Vec<String> = self.nodes.iter_mut().filter_map(Node::failure).collect();
+        if !std::thread::panicking() && failures.is_empty() {
             return;
         }
         for node in &self.nodes {
@@ -337,6 +371,7 @@ impl Drop for Cluster {
         if let Some(dir) = self.dir.take() {
             eprintln!("--- data and logs are kept in {}", dir.keep().display());
         }
+        assert!(std::thread::panicking(), "{}", failures.join("\n"));
     }
 }
 

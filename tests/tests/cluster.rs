@@ -714,3 +714,11 @@ fn nodes_that_all_came_back_at_other_addresses_are_told_of_each_other() {
     });
     assert_eq!(text(&ok(cluster.kvctl_via(2, &["get", "kept"]))), "here");
 }
+
+#[test]
+#[should_panic(expected = "n1: exited unexpectedly")]
+fn a_node_that_dies_after_the_last_assertion_fails_the_test() {
+    let mut cluster = Cluster::blank(1);
+    cluster.nodes[0].signal(Signal::KILL);
+    eventually("the node to exit", || cluster.nodes[0].has_ended());
+}
