@@ -1,13 +1,14 @@
 //! Compiles the contract without protoc: protox parses, tonic-prost-build generates.
 
 use prost::Message;
-use std::{env, error::Error, fs, path::PathBuf};
+use std::{env, error::Error, fs, path::Path, path::PathBuf, process::Command};
 
 fn main() -> Result<(), Box<dyn Error>> {
     const FILES: [&str; 3] = ["kv.proto", "admin.proto", "replica.proto"];
     for file in FILES {
         println!("cargo:rerun-if-changed={file}");
     }
+    println!("cargo:rustc-env=KVD_BUILD_COMMIT={}", commit().unwrap_or_default());
     let descriptors = protox::Compiler::new(["."])?
         .include_imports(true)
         .include_source_info(true)
@@ -28,4 +29,31 @@ fn main() -> Result<(), Box<dyn Error>> {
     code = code.boxed(".kvd.v1.Call.trace"); // few have one
     code.compile_fds(descriptors)?;
     Ok(())
+}
+
+/// The commit for `--version`. Only release builds ask git: tracking `HEAD` rebuilds the whole workspace
+/// after every commit.
+fn commit() -> Option<String> {
+    println!("cargo:rerun-if-env-changed=KVD_COMMIT");
+    if let Some(commit) = env::var("KVD_COMMIT").ok().filter(|commit| !commit.is_empty()) {
+        return Some(commit);
+    }
+    // A source archive may be unpacked inside an unrelated repository.
+    if env::var("PROFILE").ok()? != "release" || !Path::new("../.git").exists() {
+        return None;
+    }
+    let branch = git(&["symbolic-ref", "--quiet", "HEAD"]);
+    for name in ["HEAD", "logs/HEAD"].into_iter().chain(branch.as_deref()) {
+        let path = git(&["rev-parse", "--git-path", name])?;
+        // Cargo would treat a missing file as changed at every build.
+        if Path::new(&path).exists() {
+            println!("cargo:rerun-if-changed={path}");
+        }
+    }
+    git(&["rev-parse", "--short=7", "HEAD"])
+}
+
+fn git(args: &[&str]) -> Option<String> {
+    let output = Command::new("git").args(args).output().ok()?;
+    output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }

@@ -45,7 +45,7 @@ Exit codes: kvctl help exit-codes";
 
 /// Operates kvd clusters.
 #[derive(Debug, Parser)]
-#[command(name = "kvctl", version, disable_help_subcommand = true, after_help = AFTER_HELP)]
+#[command(name = "kvctl", version = proto::build::description(), disable_help_subcommand = true, after_help = AFTER_HELP)]
 pub(crate) struct Cli {
     #[command(flatten)]
     pub global: Global,

@@ -81,7 +81,10 @@ impl Exit {
             | ErrorCode::Overloaded
             | ErrorCode::DiskFull => Self::QuorumUnmet,
             ErrorCode::Draining | ErrorCode::NodeUnreachable => Self::Unreachable,
-            ErrorCode::Blank | ErrorCode::ObjectTooLarge | ErrorCode::PlanRefused => Self::Refused,
+            ErrorCode::Blank
+            | ErrorCode::ObjectTooLarge
+            | ErrorCode::PlanRefused
+            | ErrorCode::UpgradeRequired => Self::Refused,
             ErrorCode::Stranger
             | ErrorCode::Removed
             | ErrorCode::NotPermitted

@@ -9,6 +9,7 @@ use crate::cluster::heal::gc;
 use crate::cluster::heal::scrub::Pace;
 use crate::cluster::operate::disk::Watermarks;
 use crate::door::Limits;
+use crate::dynamo::feature::Level;
 use crate::stderr::LogFormat;
 use crate::tls::TlsFiles;
 use clap::{Args, Parser, Subcommand};
@@ -35,7 +36,7 @@ const CONNECTS_PER_SECOND: NonZeroU32 = NonZeroU32::new(256).unwrap();
 /// A new node is blank and waits to be given a cluster: see `kvctl help cluster init`.
 /// For a whole cluster on this machine: kvd dev --nodes 3
 #[derive(Debug, Parser)]
-#[command(name = "kvd", version, args_conflicts_with_subcommands = true)]
+#[command(name = "kvd", version = proto::build::description(), args_conflicts_with_subcommands = true)]
 pub struct Cli {
     /// What to do other than run one node.
     #[command(subcommand)]
@@ -188,6 +189,10 @@ pub struct Flags {
     /// back what was deleted. Default: 10m.
     #[arg(long, env = "KVD_GC_AFTER", value_name = "TIME")]
     pub gc_after: Option<Cycle>,
+    /// Highest protocol level to announce, 2 or more. The cluster cannot activate a higher level while
+    /// this is set, which keeps a rollback possible. No limit by default.
+    #[arg(long, env = "KVD_PROTOCOL_LEVEL_MAX", value_name = "LEVEL")]
+    pub protocol_level_max: Option<u32>,
     /// This node's certificate (PEM), with those between it and the CA. Turns TLS on, for clients and
     /// between nodes; among its names must be node.kvd.internal. `kvd certs dev` makes some to try.
     #[arg(long, env = "KVD_TLS_CERT", value_name = "FILE")]
@@ -265,6 +270,7 @@ struct File {
     transfer_mib_per_second: Option<u32>,
     repair_every: Option<Cycle>,
     gc_after: Option<Cycle>,
+    protocol_level_max: Option<u32>,
     tls_cert: Option<PathBuf>,
     tls_key: Option<PathBuf>,
     tls_ca: Option<PathBuf>,
@@ -313,6 +319,8 @@ pub struct Config {
     pub repair_every: Option<Duration>,
     /// How long every home must have held a tombstone before it is taken away; `None`: never.
     pub gc_after: Option<Duration>,
+    /// The protocol level to announce.
+    pub protocol_level: Level,
     /// The files that secure it; none: nothing does.
     pub tls: Option<TlsFiles>,
     /// Which client may do what; none: everybody everything.
@@ -381,6 +389,11 @@ impl Config {
                 "connection_age cannot be off: with old connections old certificates would go on",
             ));
         };
+        let level_max = flags.protocol_level_max.or(file.protocol_level_max);
+        let protocol_level = level_max.map_or(Level::NEWEST, Level).min(Level::NEWEST);
+        if protocol_level < Level::UNANNOUNCED {
+            return Err(ConfigError::Combination("protocol_level_max must be 2 or more"));
+        }
         let limits = Limits {
             connections: flags.connections_max.or(file.connections_max).unwrap_or(4096) as usize,
             connections_per_address: flags
@@ -430,6 +443,7 @@ impl Config {
                 * 1024,
             repair_every: flags.repair_every.or(file.repair_every).map_or(REPAIR_EVERY, |it| it.0),
             gc_after: flags.gc_after.or(file.gc_after).map_or(Some(gc::AFTER), |it| it.0),
+            protocol_level,
             // An empty filter would silence it too; to silence the log, say `off`.
             log: flags.log.or(file.log).filter(|log| !log.is_empty()).unwrap_or("info".into()),
             log_format: flags.log_format.or(file.log_format).unwrap_or_default(),

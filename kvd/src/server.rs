@@ -15,7 +15,7 @@ use crate::cluster::heal::tree::Tree;
 use crate::cluster::link::{self, far_end};
 use crate::cluster::members::addresses::Addresses;
 use crate::cluster::members::detector::Detector;
-use crate::cluster::members::{exchange, own_address};
+use crate::cluster::members::{exchange, levels, own_address};
 use crate::cluster::moves::{self, Moves};
 use crate::cluster::node::{Node, Security};
 use crate::cluster::operate::{certs, compact, disk, status};
@@ -113,6 +113,13 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         None => None,
     };
     let mut directory = Directory::open(&config.data_dir)?;
+    let (active, supported) = (directory.protocol_level(), config.protocol_level);
+    anyhow::ensure!(
+        active.admits(supported),
+        "data directory {} uses protocol level {active}, but --protocol-level-max is {supported}; \
+         an active level cannot be lowered, so raise or remove the option",
+        config.data_dir.display(),
+    );
     let disk = RealDisk::new(&config.data_dir.join(STORE_DIR))?;
     let options = StoreOptions {
         cache_bytes: config.cache_bytes,
@@ -127,7 +134,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let access = (access, config.access.clone());
     let security =
         Security::new(tls.clone(), access, directory.path(), config.limits.age, outgoing);
-    let node = Node::new(directory, own_address, store.clone(), security);
+    let node = Node::new(directory, own_address, store.clone(), security, supported);
     node.intake.slow.tell_after(config.log_slow_ms);
     spans::start(&node.address);
     tracing::info!(
@@ -135,12 +142,14 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         uid = %node.uid,
         %incarnation,
         start,
+        protocol_level = supported.0,
         data_dir = %config.data_dir.display(),
         "kvd {} listens", env!("CARGO_PKG_VERSION"),
     );
     tell_how_secure(&config, tls.as_deref());
     tell_whether_it_fits(&config);
     exchange::resume(&node).map_err(|why| anyhow!(why))?;
+    levels::load(&node);
     match node.cluster() {
         Ok(cluster) => tracing::info!(
             name = node.name(),
@@ -237,6 +246,7 @@ fn run_parts(node: &Arc<Node>, config: &Config) -> Arc<Daemon> {
     node.spawn(link::run(Arc::clone(node)));
     node.spawn(Arc::clone(&detector).run());
     node.spawn(exchange::keep_telling(Arc::clone(node)));
+    node.spawn(levels::run(Arc::clone(node)));
     node.spawn(own_address::run(Arc::clone(node)));
     node.spawn(Arc::clone(&hints).run());
     node.spawn(Arc::clone(&repair).run());

@@ -1,6 +1,8 @@
 //! What a released kvd stored opens whole. `tests/released` has the data directories of two nodes as commit
 //! `a7c904f` left them, each file compressed: `stopped` was stopped cleanly, `killed` was killed, and both keep
 //! hints for a third. A sample is never changed.
+//!
+//! `keyspaces` is a one-node cluster written by commit `6581be9`; `tests/tests/upgrade.rs` starts a node on it.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use bytes::Bytes;

@@ -17,7 +17,7 @@ use std::time::Duration;
 /// Shows whether reads and writes work, what is at risk and what to do next, as any one node of
 /// the cluster sees it. Only reads, unless --admin is given. Press ? for its keys.
 #[derive(Debug, Parser)]
-#[command(name = "kvtop", version, after_help = EXIT_CODES)]
+#[command(name = "kvtop", version = proto::build::description(), after_help = EXIT_CODES)]
 pub struct Args {
     /// Profile of kvctl's config file
     #[arg(long, value_name = "NAME", env = "KVCTL_PROFILE")]

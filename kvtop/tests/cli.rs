@@ -53,7 +53,7 @@ fn help_and_version_go_to_stdout() {
         assert!(out.contains(flag), "{flag}");
     }
     let (code, out, _) = run(&["--version"]);
-    assert_eq!((code, out.as_str()), (Some(0), concat!("kvtop ", env!("CARGO_PKG_VERSION"), "\n")));
+    assert_eq!((code, out), (Some(0), format!("kvtop {}\n", proto::build::description())));
 }
 
 #[test]

@@ -140,6 +140,7 @@ pub fn grpc_code(code: ErrorCode) -> Code {
         | ErrorCode::ConditionFailed
         | ErrorCode::NotANumber
         | ErrorCode::Blank
+        | ErrorCode::UpgradeRequired
         | ErrorCode::PlanRefused => Code::FailedPrecondition,
         ErrorCode::PlanStale => Code::Aborted,
         ErrorCode::QuorumUnmet
@@ -183,6 +184,7 @@ pub fn http_status(detail: &ErrorDetail) -> u16 {
         | ErrorCode::TooManySiblings
         | ErrorCode::NotANumber
         | ErrorCode::PlanRefused
+        | ErrorCode::UpgradeRequired
         | ErrorCode::PlanStale => 409,
         ErrorCode::ConditionFailed => 412,
         ErrorCode::ValueTooLarge | ErrorCode::ObjectTooLarge => 413,

@@ -2,6 +2,7 @@
 //!
 //! - [`v1`] is generated from `kv.proto`, `admin.proto` and `replica.proto`.
 //! - [`token`] places a key on the ring.
+//! - [`build`] identifies this build.
 //! - [`client`] connects to any node of a cluster.
 //! - [`context`] writes causal contexts as text.
 //! - [`dial`] makes one connection to one node; [`tls`] what it is secured with.
@@ -14,6 +15,7 @@
 //! - [`ttl`] reads how long a value is to be there.
 //! - [`shell`] is for commands that people are told to type.
 
+pub mod build;
 pub mod client;
 pub mod context;
 pub mod dial;

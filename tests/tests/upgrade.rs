@@ -1,10 +1,11 @@
-//! Nodes of the last release and of today in one cluster. `KVD_OLD` names the `kvd` of that release, which
-//! `.ci/release` builds; without it only the contract is compared.
+//! Mixed clusters. `KVD_OLD` names the `kvd` of a release, which `.ci/release` builds, and `KVD_OLD_LEVEL` its
+//! protocol level (default 2). Without them, `--protocol-level-max` stands in for an older build.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use prost::Message;
 use prost_types::field_descriptor_proto::{Label, Type};
 use prost_types::{DescriptorProto, EnumDescriptorProto, FileDescriptorSet};
+use serde_json::Value;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::Write;
@@ -12,7 +13,8 @@ use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use tests::load::{Load, Options, Summary};
-use tests::process::{Kvctl, Node, binary, ok, run, text};
+use tests::process::{Cluster, Kvctl, Node, binary, ok, run, text};
+use tests::topology::{exits, json};
 use tests::{check, eventually};
 
 /// The `kvd` of the last release.
@@ -23,6 +25,11 @@ fn released() -> Option<PathBuf> {
         let _ = writeln!(std::io::stderr(), "no upgrade is tried: KVD_OLD names no kvd");
     }
     named.map(PathBuf::from)
+}
+
+/// The protocol level of the release in `KVD_OLD`.
+fn released_level() -> u64 {
+    std::env::var("KVD_OLD_LEVEL").map_or(2, |level| level.parse().unwrap())
 }
 
 /// Three nodes, each of one release or the other.
@@ -125,22 +132,14 @@ fn nodes_are_upgraded_one_by_one_and_no_request_fails() {
         }
         check::expect_sound(&history, mixed.dir.path());
 
-        // The way back is not by the same directory, which is said before anything in it changes.
+        // Once the new level is active, the release refuses the data directory.
+        let activated = || mixed.nodes[2].log().contains("activated protocol level").then_some(());
+        eventually("the new protocol level to be active", activated);
         assert!(mixed.stop(2).success());
         mixed.running[2] = spawn(&old, &mixed.nodes[2]);
         let refused = eventually("the old one to end", || mixed.running[2].try_wait().unwrap());
         assert_eq!(refused.code(), Some(1));
         assert!(mixed.nodes[2].log().contains("has format"), "{}", mixed.nodes[2].log());
-        // With an empty one it takes its own place.
-        fs::rename(&mixed.nodes[2].data_dir, mixed.dir.path().join("newer")).unwrap();
-        mixed.running[2] = spawn(&old, &mixed.nodes[2]);
-        eventually("the old one to be blank", || {
-            mixed.nodes[2].log().contains("blank").then_some(())
-        });
-        let place = format!("n3={}", mixed.nodes[2].address);
-        let replace = ["nodes", "replace", "n3", "--dead", "--with", &place, "--yes"];
-        ok(mixed.kvctl(&[&replace[..], &["--force=data-loss", "--timeout", "2m"]].concat()));
-        ok(mixed.kvctl(&["put", "back", "again", "--w", "3"]));
     }
 }
 
@@ -155,6 +154,251 @@ fn nodes_of_both_releases_make_a_cluster_whichever_is_asked() {
             let got = run(Kvctl::new(mixed.dir.path(), &node.address, &get));
             assert_eq!(text(&got.stdout), "v", "{}: {}", node.name, text(&got.stderr));
         }
+    }
+}
+
+// === protocol levels ===
+
+const NEWEST: u64 = proto::build::PROTOCOL_LEVEL as u64;
+
+/// What a node runs.
+#[derive(Clone, Copy)]
+enum Build<'a> {
+    Current,
+    /// This build, held at level 2.
+    Held,
+    Released(&'a Path),
+}
+
+impl Build<'_> {
+    fn install(self, node: &mut Node) {
+        (node.program, node.env) = match self {
+            Self::Current => (None, Vec::new()),
+            Self::Held => (None, vec![("KVD_PROTOCOL_LEVEL_MAX", "2".to_owned())]),
+            Self::Released(kvd) => (Some(kvd.to_owned()), Vec::new()),
+        };
+    }
+
+    fn restart(self, node: &mut Node) {
+        assert!(node.stop().success());
+        self.install(node);
+        node.start();
+    }
+
+    /// Starts a blank node and returns `NAME=ADDRESS`.
+    fn start_blank(self, cluster: &mut Cluster, name: &str) -> String {
+        let mut node = Node::new(cluster.dir(), name);
+        self.install(&mut node);
+        node.start();
+        let member = format!("{name}={}", node.address);
+        cluster.nodes.push(node);
+        member
+    }
+}
+
+fn data(cluster: &Cluster, via: usize, args: &[&str]) -> Value {
+    json(&ok(cluster.kvctl_via(via, &[args, &["-o", "json"]].concat())))["data"].take()
+}
+
+fn cluster_level(cluster: &Cluster, via: usize) -> Option<u64> {
+    data(cluster, via, &["version"])["protocol_level"].as_u64()
+}
+
+fn wait_for_activation(cluster: &Cluster, via: usize) {
+    eventually("activation", || (cluster_level(cluster, via) == Some(NEWEST)).then_some(()));
+}
+
+fn wait_for_member_levels(cluster: &Cluster, via: usize, expected: &[u64]) {
+    eventually(&format!("n{} to see levels {expected:?}", via + 1), || {
+        let nodes = data(cluster, via, &["nodes", "list"]);
+        let levels = nodes.as_array()?.iter().map(|node| node["protocol_level"].as_u64());
+        (levels.collect::<Option<Vec<_>>>()? == expected).then_some(())
+    });
+}
+
+fn assert_refused(kvctl: Kvctl, reason: &str) {
+    let output = run(kvctl);
+    exits(&output, 8);
+    assert!(text(&output.stderr).contains(reason), "{}", text(&output.stderr));
+}
+
+/// Upgrades a cluster from `older`, which is at level 2, with rollbacks before and after activation.
+fn upgrade_with_rollbacks(older: Build<'_>) {
+    let mut cluster = Cluster::start_with(3, |node| older.install(node));
+    let all = ["n1", "n2", "n3"];
+    Build::Current.restart(&mut cluster.nodes[0]);
+    Build::Current.restart(&mut cluster.nodes[1]);
+    wait_for_member_levels(&cluster, 0, &[NEWEST, NEWEST, 2]);
+    (0..3).for_each(|via| cluster.wait_until_up(via, &all));
+
+    // A mixed cluster serves everything that level 2 does.
+    ok(cluster.kvctl(&["keyspaces", "create", "counts", "--mode", "linearizable"]));
+    ok(cluster.kvctl(&["put", "session", "v", "--ttl", "1h"]));
+    (0..3).for_each(|via| drop(ok(cluster.kvctl_via(via, &["incr", "n", "-k", "counts"]))));
+
+    // A node that was rolled back holds the cluster back again, also while it is down.
+    older.restart(&mut cluster.nodes[0]);
+    wait_for_member_levels(&cluster, 1, &[2, NEWEST, 2]);
+    cluster.wait_until_up(0, &all);
+    assert_eq!(text(&ok(cluster.kvctl_via(0, &["get", "n", "-k", "counts"]))), "3");
+    assert!(cluster.nodes[0].stop().success());
+    Build::Current.restart(&mut cluster.nodes[2]);
+    for via in [1, 2] {
+        wait_for_member_levels(&cluster, via, &[2, NEWEST, NEWEST]);
+        assert_eq!(cluster_level(&cluster, via), Some(2));
+    }
+
+    // A member that is down counts at its last reported level, which n3 has to pass on to n1.
+    cluster.nodes[1].kill();
+    Build::Current.install(&mut cluster.nodes[0]);
+    cluster.nodes[0].start();
+    [0, 2].into_iter().for_each(|via| wait_for_activation(&cluster, via));
+
+    // That member's directory still opens with the older build, but its peers reject it.
+    older.install(&mut cluster.nodes[1]);
+    cluster.nodes[1].start();
+    eventually("n1 to reject n2", || {
+        let n2 = data(&cluster, 0, &["nodes", "show", "n2"]);
+        (n2["why"].as_str()?.contains("n2 must be upgraded") && n2["state"] != "up").then_some(())
+    });
+    exits(&run(cluster.kvctl_via(1, &["get", "n", "-k", "counts"])), 5);
+    assert_eq!(cluster_level(&cluster, 0), Some(NEWEST));
+
+    // An older build can neither join nor replace a member.
+    let n4 = older.start_blank(&mut cluster, "n4");
+    assert_refused(cluster.kvctl_via(0, &["nodes", "add", &n4, "--yes"]), "n4 must be upgraded");
+    let replace = ["nodes", "replace", "n2", "--dead", "--with", &n4, "--yes"];
+    assert_refused(cluster.kvctl_via(0, &replace), "n4 must be upgraded");
+
+    Build::Current.restart(&mut cluster.nodes[1]);
+    cluster.wait_until_up(1, &all);
+    wait_for_activation(&cluster, 1);
+    assert_eq!(text(&ok(cluster.kvctl_via(1, &["get", "n", "-k", "counts"]))), "3");
+
+    // A directory with an active level is refused, and left intact.
+    cluster.nodes[2].kill();
+    older.install(&mut cluster.nodes[2]);
+    assert!(!cluster.nodes[2].try_start());
+    let reason = match older {
+        Build::Released(_) => "has format 5",
+        Build::Current | Build::Held => "an active level cannot be lowered",
+    };
+    assert!(cluster.nodes[2].log().contains(reason), "{}", cluster.nodes[2].log());
+    cluster.nodes[..2].iter_mut().for_each(Node::kill);
+    Build::Current.install(&mut cluster.nodes[2]);
+    cluster.nodes[2].start();
+    assert_eq!(cluster_level(&cluster, 2), Some(NEWEST), "without help from a peer");
+    wait_for_member_levels(&cluster, 2, &[NEWEST; 3]);
+}
+
+#[test]
+fn a_level_becomes_active_once_no_member_is_held_below_it() {
+    upgrade_with_rollbacks(Build::Held);
+}
+
+#[test]
+fn a_release_is_supported_until_the_next_level_is_active() {
+    let Some(old) = released() else { return };
+    if released_level() == 2 {
+        return upgrade_with_rollbacks(Build::Released(&old));
+    }
+    // Level 1 cannot be rolled back to, and cannot decode what level 2 added.
+    let mut cluster = Cluster::start_with(3, |node| Build::Released(&old).install(node));
+    Build::Held.restart(&mut cluster.nodes[0]);
+    wait_for_member_levels(&cluster, 0, &[2, 1, 1]);
+    eventually("level 1", || (cluster_level(&cluster, 0) == Some(1)).then_some(()));
+    let create = ["keyspaces", "create", "newest", "--conflicts", "newest"];
+    assert_refused(cluster.kvctl_via(0, &create), "not supported by n2, n3");
+    cluster.nodes[1..].iter_mut().for_each(|node| Build::Current.restart(node));
+    eventually("level 2", || (cluster_level(&cluster, 0) == Some(2)).then_some(()));
+    cluster.wait_until_up(0, &["n1", "n2", "n3"]);
+    ok(cluster.kvctl_via(0, &create));
+}
+
+#[test]
+fn new_clusters_and_joining_nodes_start_at_the_newest_level() {
+    let mut cluster = Cluster::start(3);
+    (0..3).for_each(|via| assert_eq!(cluster_level(&cluster, via), Some(NEWEST)));
+    let n4 = Build::Current.start_blank(&mut cluster, "n4");
+    ok(cluster.kvctl_via(0, &["nodes", "add", &n4, "--yes"]));
+    assert_eq!(cluster_level(&cluster, 3), Some(NEWEST));
+    for node in &cluster.nodes {
+        assert!(!node.log().contains("activated protocol level"), "{} was late", node.name);
+    }
+    wait_for_member_levels(&cluster, 0, &[NEWEST; 4]);
+    let wide = text(&ok(cluster.kvctl(&["nodes", "list", "-o", "wide"])));
+    assert!(wide.contains("PROTOCOL") && wide.contains(proto::build::VERSION), "{wide}");
+}
+
+#[test]
+fn removing_the_last_older_member_activates_the_level() {
+    let mut cluster = Cluster::blank(3);
+    let n4 = Build::Held.start_blank(&mut cluster, "n4");
+    let mut cluster = cluster.init();
+    assert_eq!(cluster_level(&cluster, 0), Some(2), "{n4} is held");
+    cluster.nodes[3].kill();
+    cluster.wait_until_up(0, &["n1", "n2", "n3"]);
+    ok(cluster.kvctl(&["nodes", "remove", "n4", "--dead", "--force=data-loss", "--yes"]));
+    (0..3).for_each(|via| wait_for_activation(&cluster, via));
+}
+
+#[test]
+fn every_program_reports_its_protocol_level() {
+    for program in ["kvd", "kvctl", "kvtop"] {
+        let output = Command::new(binary(program)).arg("--version").output().unwrap();
+        let expected = format!("{program} {} (protocol level {NEWEST}", proto::build::VERSION);
+        assert!(text(&output.stdout).starts_with(&expected), "{}", text(&output.stdout));
+    }
+}
+
+// === stored data ===
+
+/// Decompresses a sample data directory.
+fn unpack(from: &Path, to: &Path) {
+    fs::create_dir(to).unwrap();
+    for entry in fs::read_dir(from).unwrap() {
+        let path = entry.unwrap().path();
+        let target = to.join(path.file_stem().unwrap());
+        match path.is_dir() {
+            true => unpack(&path, &target),
+            false => {
+                fs::write(target, zstd::decode_all(File::open(path).unwrap()).unwrap()).unwrap()
+            }
+        }
+    }
+}
+
+/// The node that wrote the sample was killed: `flushed` keys are in its database, `logged` keys only in
+/// its log.
+#[test]
+fn every_kind_of_key_written_at_level_2_can_be_read_and_updated() {
+    let sample = tests::sources::root().join("kvd/tests/released/keyspaces");
+    let cluster = Cluster::blank_with(1, |node| unpack(&sample, &node.data_dir));
+    wait_for_activation(&cluster, 0);
+    for part in ["flushed", "logged"] {
+        let kvctl = |keyspace, verb, name: &str, rest: &[&str]| {
+            let key = format!("{part}-{name}");
+            cluster.kvctl(&[&[verb, "-k", keyspace, &key], rest].concat())
+        };
+        for keyspace in ["registers", "newest", "default"] {
+            let get = |name| text(&ok(kvctl(keyspace, "get", name, &[])));
+            assert_eq!([get("value"), get("large"), get("ttl")], ["new", &"x".repeat(3000), "v"]);
+            let shown = json(&ok(kvctl(keyspace, "get", "ttl", &["-o", "json"])));
+            assert!(shown["data"]["values"][0]["expires_at"].is_string(), "{shown}");
+            exits(&run(kvctl(keyspace, "get", "deleted", &[])), 3);
+            for name in ["value", "ttl", "deleted"] {
+                ok(kvctl(keyspace, "put", name, &["updated"]));
+                assert_eq!(get(name), "updated");
+            }
+        }
+        for keyspace in ["newest", "default"] {
+            exits(&run(kvctl(keyspace, "get", "expired", &[])), 3);
+        }
+        for keyspace in ["registers", "default"] {
+            assert_eq!(text(&ok(kvctl(keyspace, "incr", "counter", &[]))).trim(), "4");
+        }
+        let group = ok(cluster.kvctl(&["ls", "-k", "groups", &format!("{part}/"), "-o", "name"]));
+        assert_eq!(text(&group), format!("{part}/a\n{part}/b\n"));
     }
 }
 

@@ -40,6 +40,10 @@ pub(crate) struct Node {
     fair_ratio: f64,
     copies: u32,
     version: String,
+    /// The commit of its build. Null: unknown.
+    commit: Option<String>,
+    /// The highest protocol level it supports, as last reported. Null: unknown.
+    protocol_level: Option<u32>,
     ring: Option<String>,
     layout: Option<String>,
     round_trip_us: Option<u64>,
@@ -172,8 +176,26 @@ pub(crate) fn find<'a>(view: &'a ClusterView, name: &str) -> Result<&'a NodeView
 /// The table of nodes, which `status` shows too.
 pub(crate) fn table(settings: &Settings, now_ms: u64, nodes: &[NodeView]) -> Table {
     let mut table = Table::new(&[
-        "NODE", "ZONE", "STATE", "SHARE", "FAIR", "DEV", "LAG", "CHECKED", "KEYS", "DISK",
-        "ADDRESS", "+FOR", "+GETS", "+PUTS", "+GET P99", "+PUT P99", "+HINTS", "+DATA", "+VERSION",
+        "NODE",
+        "ZONE",
+        "STATE",
+        "SHARE",
+        "FAIR",
+        "DEV",
+        "LAG",
+        "CHECKED",
+        "KEYS",
+        "DISK",
+        "ADDRESS",
+        "+FOR",
+        "+GETS",
+        "+PUTS",
+        "+GET P99",
+        "+PUT P99",
+        "+HINTS",
+        "+DATA",
+        "+VERSION",
+        "+PROTOCOL",
         "+WHY",
     ])
     .sparing(&["ADDRESS", "FAIR", "KEYS", "CHECKED", "ZONE", "DEV", "SHARE"]);
@@ -202,7 +224,8 @@ pub(crate) fn table(settings: &Settings, now_ms: u64, nodes: &[NodeView]) -> Tab
             p99(|stats| &stats.put_latency),
             known(stats.map(|stats| held(stats).0.to_string())),
             known(stats.map(|stats| size(stats.data_bytes))),
-            known(some_text(&node.version)),
+            known(build(node)),
+            known(protocol_level(node).map(|level| level.to_string())),
             or_dash(&node.why).into(),
         ]);
     }
@@ -358,7 +381,8 @@ fn details(settings: &Settings, now_ms: u64, node: &NodeView) -> Table {
     field("checked", checked(now_ms, node).into());
     let round_trip = (node.latency_us > 0).then_some(node.latency_us);
     field("round trip", millis(round_trip).into());
-    field("version", some_text(&node.version).unwrap_or_else(|| "?".into()).into());
+    field("version", build(node).unwrap_or_else(|| "?".into()).into());
+    field("protocol", protocol_level(node).map_or("?".into(), |level| level.to_string()).into());
     let Some(stats) = &node.stats else {
         field("stats", "? (never heard)".into());
         return table;
@@ -486,6 +510,18 @@ fn some_time(unix_ms: u64) -> Option<String> {
     (unix_ms > 0).then(|| rfc3339(unix_ms))
 }
 
+/// The version, followed by the commit if it is known.
+fn build(node: &NodeView) -> Option<String> {
+    match node.commit.as_str() {
+        "" => some_text(&node.version),
+        commit => Some(format!("{}+{commit}", node.version)),
+    }
+}
+
+fn protocol_level(node: &NodeView) -> Option<u32> {
+    (node.protocol_level > 0).then_some(node.protocol_level)
+}
+
 fn some_text(text: &str) -> Option<String> {
     (!text.is_empty()).then(|| text.to_owned())
 }
@@ -529,6 +565,8 @@ impl Node {
             fair_ratio: node.fair_ratio,
             copies: node.copies,
             version: node.version.clone(),
+            commit: some_text(&node.commit),
+            protocol_level: protocol_level(node),
             ring: node.layout.as_ref().map(|layout| layout.depth.to_string()),
             layout: node.layout.as_ref().map(|layout| hex(&layout.id)),
             round_trip_us: (node.latency_us > 0).then_some(node.latency_us),

@@ -17,11 +17,15 @@ pub(super) struct Version {
     /// Of the node that answered; null if none did.
     kvd: Option<String>,
     node: Option<String>,
+    /// The protocol level that the cluster uses; null if no node reported one.
+    protocol_level: Option<u32>,
 }
 
 pub(crate) async fn run(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
     let view = connection.view().await.ok();
+    let protocol_level = view.as_ref().map(|view| view.protocol_level).filter(|level| *level > 0);
     let version = Version {
+        protocol_level,
         kvctl: KVCTL,
         kvd: view.as_ref().map(|view| view.version.clone()),
         node: view.as_ref().map(|view| view.viewpoint.clone()),
@@ -32,6 +36,9 @@ pub(crate) async fn run(settings: &Settings, connection: &Connection) -> Result<
         table.row(vec!["kvd".into(), view.version.clone().into(), view.viewpoint.clone().into()]);
     } else {
         table.row(vec!["kvd".into(), "?".into(), "no node reachable".into()]);
+    }
+    if let Some(level) = protocol_level {
+        table.row(vec!["protocol".into(), level.to_string().into(), "cluster".into()]);
     }
     let envelope = match &view {
         Some(view) => Envelope::of_view("kvctl.version/v1", view, version),

@@ -8,7 +8,7 @@ use crate::cluster::change::sizes_here;
 use crate::cluster::heal::partitions;
 use crate::cluster::link::far_end::{self, Answers, FarEnd, part_ended};
 use crate::cluster::link::messages::{Receiving, Sending};
-use crate::cluster::members::{exchange, forming};
+use crate::cluster::members::{exchange, forming, levels};
 use crate::cluster::moves::may_compare;
 use crate::cluster::node::Cluster;
 use crate::cluster::node::lane::Lane;
@@ -58,6 +58,7 @@ impl Replica for ReplicaService {
             version: version(),
             disk_total_bytes: disk.usable_bytes(),
             disk_free_bytes: disk.free_bytes,
+            protocol_level: node.features.supported.0,
         }))
     }
 
@@ -268,11 +269,16 @@ impl Daemon {
                 let heard = self.detector.hear(cluster, link.from, &packet);
                 link.answer(id, heard.map(|()| answer::Body::Gossip(GossipAnswer {}))).await;
             }
+            Some(call::Body::Announcements(theirs)) => {
+                let ours = levels::on_exchange(&node, &theirs);
+                link.answer(id, Ok(answer::Body::Announcements(ours))).await;
+            }
             Some(call::Body::Beat(beat)) => {
                 if let Some(peer) = cluster.peers.get(&link.from) {
                     let count = stamp.start.as_ref().map_or(0, |start| start.count);
                     let position = beat.stats.as_ref().map_or(0, |stats| stats.log_position);
                     peer.has_logged(count, position);
+                    levels::on_heartbeat(&node, peer, count, &beat);
                     let (id, depth) = (stamp.layout_id.clone(), stamp.layout_depth);
                     peer.heard(*beat, LayoutRef { id, depth });
                 }

@@ -10,6 +10,7 @@
 //! |---|---|
 //! | `node` | who a node is: uid, incarnation |
 //! | `start` | what members remember of each other's starts |
+//! | `feature` | protocol levels and feature gates |
 //! | `key` | key, value and their limits |
 //! | `member` | a node as the layout names it |
 //! | `table` | partition → replicas |
@@ -50,6 +51,7 @@ pub mod arc;
 pub mod clock;
 pub mod compare;
 pub mod context;
+pub mod feature;
 pub mod gossip;
 pub mod heal;
 pub mod history;

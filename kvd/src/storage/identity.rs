@@ -18,6 +18,7 @@
 //! ([`crate::dynamo::vote`]).
 
 use crate::clock;
+use crate::dynamo::feature::Level;
 use crate::dynamo::node::{Incarnation, Uid};
 use crate::dynamo::start::Start;
 use serde::{Deserialize, Serialize};
@@ -29,7 +30,17 @@ use std::path::{Path, PathBuf};
 /// Version of the directory's layout. Version 1 has no lives; up to version 2 no record stays in the log,
 /// which a kvd that knows no more uses again; up to version 3 no record is in a run, where such a kvd does not
 /// look. All are read.
-pub const FORMAT: u32 = 4;
+///
+/// Each version after 4 means that the next protocol level is active. A build that does not support
+/// that level rejects the directory by its version, without having to know any new key in the file.
+pub const FORMAT: u32 = format_of(Level::NEWEST);
+
+/// The version of a directory in which no protocol level has been activated.
+const FORMAT_UNANNOUNCED: u32 = 4;
+
+const fn format_of(level: Level) -> u32 {
+    FORMAT_UNANNOUNCED + level.0.saturating_sub(Level::UNANNOUNCED.0)
+}
 
 const LOCK_FILE: &str = "LOCK";
 const IDENTITY_FILE: &str = "identity.toml";
@@ -291,6 +302,17 @@ impl Directory {
         self.write_facts()
     }
 
+    /// The cluster's active protocol level.
+    pub fn protocol_level(&self) -> Level {
+        Level(Level::UNANNOUNCED.0 + self.facts.format - FORMAT_UNANNOUNCED)
+    }
+
+    /// Persists the active protocol level. Builds below that level can no longer open the directory.
+    pub fn set_protocol_level(&mut self, level: Level) -> Result<(), DirectoryError> {
+        let before = std::mem::replace(&mut self.facts.format, format_of(level));
+        self.write_facts().inspect_err(|_| self.facts.format = before)
+    }
+
     /// The node that lives here.
     pub fn uid(&self) -> Uid {
         self.uid
@@ -372,7 +394,7 @@ fn read_facts(path: &Path) -> Result<Option<Facts>, DirectoryError> {
     let facts: Facts = toml::from_str(&text)
         .map_err(|error| DirectoryError::Damaged(file, error.message().to_owned()))?;
     match facts.format {
-        1..=FORMAT => Ok(Some(Facts { format: FORMAT, ..facts })),
+        1..=FORMAT => Ok(Some(Facts { format: facts.format.max(FORMAT_UNANNOUNCED), ..facts })),
         found => Err(DirectoryError::Format { path: path.to_owned(), found }),
     }
 }
@@ -386,7 +408,7 @@ fn new_facts(path: &Path) -> Result<Facts, DirectoryError> {
         }
     }
     Ok(Facts {
-        format: FORMAT,
+        format: FORMAT_UNANNOUNCED,
         uid: Uid(clock::random_u128()).to_string(),
         incarnation: Incarnation(clock::random_u128()).to_string(),
         starts: 0,
@@ -524,7 +546,7 @@ mod tests {
     #[test]
     fn an_identity_of_every_format_is_read_and_written_as_the_newest() {
         let facts = Facts {
-            format: FORMAT,
+            format: FORMAT_UNANNOUNCED,
             uid: "82f5894678cbc30cc23f7bb21190e9be".into(),
             incarnation: "36ad8ed443a323ce5aed81514b54f986".into(),
             starts: 2,
@@ -549,6 +571,20 @@ mod tests {
             let (_, rest) = sample.split_once('\n').unwrap();
             assert_eq!(written, format!("format = 4\n{rest}"));
         }
+    }
+
+    #[test]
+    fn an_active_protocol_level_changes_only_the_format_version() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join(IDENTITY_FILE);
+        fs::write(&file, include_str!("../../tests/formats/identity-v4.toml")).unwrap();
+        let mut directory = Directory::open(dir.path()).unwrap();
+        assert_eq!(directory.protocol_level(), Level::UNANNOUNCED);
+        directory.set_protocol_level(Level(3)).unwrap();
+        drop(directory);
+        let v5 = include_str!("../../tests/formats/identity-v5.toml");
+        assert_eq!(fs::read_to_string(&file).unwrap(), v5);
+        assert_eq!(start(dir.path(), None).protocol_level(), Level(3));
     }
 
     #[test]
@@ -579,11 +615,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         drop(start(dir.path(), None));
         let file = dir.path().join(IDENTITY_FILE);
-        let newer = fs::read_to_string(&file).unwrap().replace("format = 4", "format = 5");
+        let newer = fs::read_to_string(&file).unwrap().replace("format = 4", "format = 6");
         fs::write(&file, newer).unwrap();
         assert!(matches!(
             Directory::open(dir.path()),
-            Err(DirectoryError::Format { found: 5, .. })
+            Err(DirectoryError::Format { found: 6, .. })
         ));
         fs::write(&file, "nonsense").unwrap();
         assert!(matches!(Directory::open(dir.path()), Err(DirectoryError::Damaged(..))));

@@ -2,14 +2,16 @@
 
 use super::{Planner, ops};
 use crate::cluster::heal::partitions;
-use crate::cluster::members::forming::{self, Disk};
+use crate::cluster::members::forming::{self, Candidate, Disk};
+use crate::cluster::node::features::require_admitted;
 use crate::cluster::node::wire::{
     count_from_wire, keyspace_from_wire, keyspace_to_wire, mode_from_wire, mode_to_wire,
 };
 use crate::cluster::node::{Cluster, Node};
+use crate::dynamo::feature::{Feature, Level};
 use crate::dynamo::history::History;
 use crate::dynamo::lag::Gap;
-use crate::dynamo::layout::{Change, Keyspace, Layout, Member, Mode, Removed, Table};
+use crate::dynamo::layout::{Change, Conflicts, Keyspace, Layout, Member, Mode, Removed, Table};
 use crate::dynamo::node::{LayoutId, Uid};
 use crate::errors::{self, Failure};
 use proto::v1::{self, NewMember, RemoveNode, ReplaceNode, SetKeyspace, SetNode, change};
@@ -27,12 +29,33 @@ pub(super) struct Intent {
     pub undo: Vec<v1::Change>,
     /// Of nodes that come, their disks.
     pub disks: BTreeMap<Uid, Disk>,
+    /// The names and protocol levels of joining nodes.
+    pub levels: Vec<(String, Level)>,
     /// Nodes that go without giving anything away, and what others are known to lack of theirs.
     pub dead: Vec<Uid>,
     pub gaps: BTreeMap<(Uid, Uid), Gap>,
     /// The operation under way that is changed back, and tables from before it.
     pub cancels: String,
     pub base: Option<(Vec<Member>, BTreeMap<u8, Table>)>,
+}
+
+impl Intent {
+    /// Fails if a joining node does not support the cluster's active level.
+    pub(super) fn require_levels(&self, node: &Node) -> Result<(), Failure> {
+        let active = node.features.active();
+        self.levels
+            .iter()
+            .try_for_each(|(name, level)| require_admitted(|| name.clone(), *level, active))
+    }
+}
+
+/// Fails if a member could not decode a layout that contains this keyspace.
+pub(super) fn require_keyspace_features(node: &Node, keyspace: &Keyspace) -> Result<(), Failure> {
+    let has_options = keyspace.conflicts != Conflicts::Siblings
+        || keyspace.ttl_ms > 0
+        || keyspace.ttl_max_ms > 0
+        || keyspace.group_by.is_some();
+    if has_options { node.require_feature(Feature::KeyspaceOptions) } else { Ok(()) }
 }
 
 pub(super) async fn understand(
@@ -60,6 +83,7 @@ pub(super) async fn understand(
             other => understand_one(node, cluster, other, &mut intent).await?,
         }
     }
+    intent.require_levels(node)?;
     if !intent.dead.is_empty() {
         intent.gaps = partitions::gaps((node, &planner.repair), cluster, &intent.dead).await;
     }
@@ -117,6 +141,7 @@ async fn understand_one(
         change::Change::Set(asked) => set_node(layout, asked, intent)?,
         change::Change::CreateKeyspace(asked) => {
             let keyspace = keyspace_from_wire(asked.clone())?;
+            require_keyspace_features(node, &keyspace)?;
             intent.lines.push(format!("+ keyspace {}", quorum_text(&keyspace)));
             intent.undo.push(wire(change::Change::DropKeyspace(keyspace.name.clone())));
             intent.changes.push(Change::CreateKeyspace(keyspace));
@@ -160,7 +185,8 @@ async fn newcomer(
     }
     let mut found = forming::identify_all(node, std::slice::from_ref(asked)).await?;
     let found = found.pop().ok_or_else(|| errors::internal("a node was asked and none answered"));
-    let (member, disk) = found?;
+    let Candidate { member, disk, level } = found?;
+    intent.levels.push((member.name.clone(), level));
     intent.disks.insert(member.uid, disk);
     Ok(member)
 }

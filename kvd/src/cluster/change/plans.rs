@@ -106,6 +106,8 @@ async fn apply_anew(planner: &Planner, request: ApplyPlanRequest) -> Result<Op, 
         if history.head().id() != base {
             return Err(errors::plan_stale("another change came first"));
         }
+        // A level may have been activated since the plan was checked.
+        intent.require_levels(node)?;
         child(history, &intent, note.encode_to_vec())
     });
     let id = made.await?;
@@ -213,6 +215,7 @@ pub async fn create_keyspace(
     asked: proto::v1::Keyspace,
 ) -> Result<Keyspace, Failure> {
     let keyspace = keyspace_from_wire(asked)?;
+    intent::require_keyspace_features(node, &keyspace)?;
     require_majority_up(&*node.cluster()?)?;
     let note = note_of_keyspace(&keyspace);
     let made = exchange::commit(node, |history| {

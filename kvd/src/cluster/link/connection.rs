@@ -4,7 +4,7 @@
 
 use super::messages::{self, Ended, Receiving, Sending};
 use crate::clock;
-use crate::cluster::members::{exchange, witness};
+use crate::cluster::members::{exchange, levels, witness};
 use crate::cluster::node::Node;
 use crate::cluster::node::lane::{Lane, Sent, Unanswered, Waiting};
 use crate::cluster::node::peer::Peer;
@@ -205,6 +205,11 @@ impl Link {
                     let stamp = reply.stamp.unwrap_or_default();
                     if let Err(why) = check_stamp(&self.node, &self.peer, &stamp) {
                         return why;
+                    }
+                    if let Err(refused) =
+                        levels::check_message(&self.node, self.peer.uid, &stamp).await
+                    {
+                        return format!("{}: {}", refused.what, refused.why);
                     }
                     if self.lane == Lane::Requests
                         && let Err(why) = self.hear(&stamp).await

@@ -3,7 +3,7 @@
 
 use super::messages::{self, Receiving, Sending};
 use crate::clock;
-use crate::cluster::members::witness;
+use crate::cluster::members::{levels, witness};
 use crate::cluster::node::wire::{is_same_start, start_from_wire};
 use crate::cluster::node::{Cluster, Node};
 use crate::door::Stream;
@@ -169,7 +169,10 @@ impl Calls {
 }
 
 async fn send_away(stranger: Failure, replies: &mut Sending<LinkReply>) {
-    tracing::warn!(why = stranger.why, "a link is refused: the sender is no node of this cluster");
+    tracing::warn!(
+        why = stranger.why,
+        "a link is refused: the sender cannot take part in this cluster"
+    );
     let _ = tokio::time::timeout(SILENT_AFTER, replies.refuse(&stranger)).await; // it may be gone
 }
 
@@ -236,6 +239,7 @@ impl FarEnd {
         let cluster = self.node.cluster()?;
         let stamp = first.stamp.clone().unwrap_or_default();
         check_stamp(&self.node, &cluster, self.from, &stamp)?;
+        levels::check_message(&self.node, self.from, &stamp).await?;
         let told = start_from_wire(stamp.start.as_ref());
         let told = told.ok_or_else(|| errors::stranger("the message does not tell its start"))?;
         let peer = cluster.peers.get(&self.from);
@@ -267,6 +271,9 @@ impl FarEnd {
             let stamp = request.stamp.unwrap_or_default();
             if let Err(stranger) = check_stamp(&self.node, &cluster, self.from, &stamp) {
                 return Some(stranger);
+            }
+            if let Err(refused) = levels::check_message(&self.node, self.from, &stamp).await {
+                return Some(refused);
             }
             if !is_same_start(stamp.start.as_ref(), start.as_ref()) {
                 return None; // it has begun another incarnation, and makes another link

@@ -2,10 +2,12 @@
 
 use super::documents::{self, Heard};
 use super::exchange::{learn_locked, settle};
+use super::levels;
 use crate::clock;
 use crate::cluster::node::peer::Peer;
 use crate::cluster::node::wire::keyspace_from_wire;
 use crate::cluster::node::{Cluster, Node};
+use crate::dynamo::feature;
 use crate::dynamo::history::History;
 use crate::dynamo::layout::{Keyspace, Layout, Member};
 use crate::dynamo::node::{ClusterId, Uid};
@@ -35,7 +37,8 @@ pub async fn init(node: &Arc<Node>, request: InitClusterRequest) -> Result<(), F
         return Err(errors::cluster_exists(what));
     }
     let members = identify_all(node, &request.members).await?;
-    let members: Vec<Member> = members.into_iter().map(|(member, _)| member).collect();
+    let level = members.iter().map(|it| it.level).fold(node.features.supported, Ord::min);
+    let members: Vec<Member> = members.into_iter().map(|it| it.member).collect();
     if !members.iter().any(|member| member.uid == node.uid) {
         let why = format!("ask one of them, or add this node, {}", node.address);
         return Err(errors::argument("the node that is asked is not among the members", why));
@@ -45,6 +48,7 @@ pub async fn init(node: &Arc<Node>, request: InitClusterRequest) -> Result<(), F
         Layout::genesis(&request.name, members, default).map_err(|e| errors::layout_refused(&e))?;
     let id = ClusterId(clock::random_u128());
     let secret = clock::random_u128().to_be_bytes();
+    levels::initialize(node, level).await?;
     settle(node, id, secret, History::new(layout)).await?;
     let cluster = node.cluster()?;
     node.events.add(Level::Ok, format!("cluster {} made, id {id}", request.name));
@@ -74,11 +78,18 @@ async fn wait_until_met(cluster: &Cluster) -> Result<(), Failure> {
 /// Bytes of a node's disk, and of those, used; no bytes: not known.
 pub type Disk = (u64, u64);
 
-/// The nodes at these addresses, as members, and their disks; they have to be blank.
-pub async fn identify_all(
-    node: &Node,
-    members: &[NewMember],
-) -> Result<Vec<(Member, Disk)>, Failure> {
+/// A blank node that is to become a member.
+pub struct Candidate {
+    /// Its entry in the layout.
+    pub member: Member,
+    /// Its disk.
+    pub disk: Disk,
+    /// The highest protocol level it supports.
+    pub level: feature::Level,
+}
+
+/// Identifies the nodes at these addresses, which must be blank.
+pub async fn identify_all(node: &Node, members: &[NewMember]) -> Result<Vec<Candidate>, Failure> {
     let asking = members.iter().map(|member| async move {
         let identity = identify(node, &member.address).await;
         let who = format!("{} at {}", member.name, member.address);
@@ -93,7 +104,8 @@ pub async fn identify_all(
         let zone = if member.zone.is_empty() { "default".into() } else { member.zone.clone() };
         let (name, address) = (member.name.clone(), member.address.clone());
         let member = Member { uid, name, address, zone, weight: member.weight.max(1) };
-        Ok((member, (total, total.saturating_sub(free))))
+        let level = feature::Level::from_wire(identity.protocol_level);
+        Ok(Candidate { member, disk: (total, total.saturating_sub(free)), level })
     });
     futures_util::future::join_all(asking).await.into_iter().collect()
 }
@@ -136,6 +148,7 @@ pub async fn invite(node: &Arc<Node>, peer: &Peer) -> Result<(), String> {
         secret: cluster.secret.to_vec().into(),
         history: Some(documents::told(&cluster.history, &BTreeSet::new())),
         expected_uid: peer.uid.to_bytes().to_vec().into(),
+        active_level: node.features.active().0,
     };
     let mut client = replica_client(node, &peer.address).await?;
     let adopted = client.adopt(request).await;
@@ -174,6 +187,7 @@ pub async fn adopt(node: &Arc<Node>, request: AdoptRequest) -> Result<(), Failur
         }
         return Err(errors::cluster_exists("this node already belongs to another cluster"));
     }
+    levels::initialize(node, feature::Level::from_wire(request.active_level)).await?;
     settle(node, id, secret, history).await?;
     node.events.add(Level::Ok, format!("joined cluster {}, id {id}", request.cluster_name));
     Ok(())

@@ -6,6 +6,7 @@
 //! | `exchange` | agreeing on the layouts |
 //! | `documents` | what is known of the layouts, as it is stored and told |
 //! | `witness` | what members remember of each other's starts |
+//! | `levels` | spreading and activating protocol levels |
 //! | `detector` | who is up: gossip |
 //! | `addresses` | at which addresses members are |
 //! | `own_address` | a node that has moved tells the others |
@@ -15,5 +16,6 @@ pub mod detector;
 pub mod documents;
 pub mod exchange;
 pub mod forming;
+pub mod levels;
 pub mod own_address;
 pub mod witness;

@@ -2,6 +2,7 @@
 //! folders beside this one, which all build on this.
 
 mod cluster;
+pub mod features;
 mod identity;
 pub mod lane;
 mod latency;
@@ -23,11 +24,13 @@ pub use vote::Vote;
 use crate::clock;
 use crate::door::intake::Intake;
 use crate::door::trace;
+use crate::dynamo::feature::{Feature, Level};
 use crate::dynamo::node::Uid;
 use crate::errors::{self, Failure};
 use crate::storage::Store;
 use crate::storage::identity::Directory;
 use crate::telemetry::{Events, Stats};
+use features::Features;
 use leases::Leases;
 use opinions::Opinions;
 use proto::v1::{Beat, NodeStats, Stamp};
@@ -59,6 +62,8 @@ pub struct Node {
     pub vote: Vote,
     /// The layouts it knows.
     pub layouts: Layouts,
+    /// The protocol levels of the cluster and its members.
+    pub features: Features,
     /// Whom it thinks up.
     pub opinions: Opinions,
     /// What secures its connections, and who may do what.
@@ -96,11 +101,13 @@ impl Node {
         address: String,
         store: Store,
         security: Security,
+        protocol_level: Level,
     ) -> Arc<Self> {
         Arc::new(Self {
             uid: directory.uid(),
             address,
             vote: Vote::of(&directory),
+            features: Features::new(protocol_level, directory.protocol_level()),
             identity: Identity::of(directory),
             store,
             layouts: Layouts::default(),
@@ -141,6 +148,20 @@ impl Node {
         self.cluster().is_ok_and(|cluster| cluster.layout.member(self.uid).is_none())
     }
 
+    /// Whether `feature` may be used. Cheap enough for the request path. Once this has returned true
+    /// for a feature above [`Level::UNANNOUNCED`], it always will, also after a restart.
+    pub fn has_feature(&self, feature: Feature) -> bool {
+        feature.level() <= self.features.usable()
+    }
+
+    /// Fails unless `feature` may be used. The error names the nodes to upgrade.
+    pub fn require_feature(&self, feature: Feature) -> Result<(), Failure> {
+        match self.has_feature(feature) {
+            true => Ok(()),
+            false => Err(self.features.refusal(&*self.cluster()?, self.uid, feature)),
+        }
+    }
+
     /// What every message to another member carries.
     pub fn stamp(&self, cluster: &Cluster, to: Uid) -> Stamp {
         Stamp {
@@ -153,6 +174,8 @@ impl Node {
             layout_depth: cluster.layout.depth(),
             to_uid: to.to_bytes().to_vec().into(),
             history: cluster.digest,
+            protocol_level: self.features.supported.0,
+            active_level: self.features.active().0,
         }
     }
 
@@ -164,7 +187,14 @@ impl Node {
     /// A sign of life, with that.
     pub fn beat(&self) -> Beat {
         let (stats, now_ms) = (Some(self.status()), clock::now_ms());
-        Beat { stats, version: wire::version(), now_ms }
+        Beat {
+            stats,
+            version: wire::version(),
+            now_ms,
+            protocol_level: self.features.supported.0,
+            commit: proto::build::COMMIT.into(),
+            announcements_digest: self.features.digest(),
+        }
     }
 
     /// How [`Self::status`] is made: of all that goes on in the node, which this file does not know.

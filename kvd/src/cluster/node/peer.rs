@@ -272,6 +272,12 @@ impl Peer {
         Some(Duration::from_millis(beat.now_ms.abs_diff(*heard_ms)))
     }
 
+    /// The digest of the announcements it knows, from its last heartbeat; `None`: it sent none.
+    pub fn announcements_digest(&self) -> Option<u64> {
+        let health = lock(&self.health);
+        health.beat.as_ref().map(|(beat, _)| beat.announcements_digest).filter(|it| *it != 0)
+    }
+
     /// It said this of itself when it was asked.
     pub fn answered(&self, beat: Beat) {
         lock(&self.health).beat = Some((beat, clock::now_ms()));

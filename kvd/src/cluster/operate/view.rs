@@ -66,6 +66,7 @@ pub fn cluster_view(node: &Node, events_since: u64) -> ClusterView {
         ops,
         partition_bits: layout.partition_bits(),
         asked: false,
+        protocol_level: node.features.usable().0,
     }
 }
 
@@ -141,7 +142,7 @@ fn node_views(node: &Node, cluster: &Cluster, n: u8) -> Vec<NodeView> {
             };
             let view = match cluster.peers.get(&member.uid) {
                 None => own_view(node, cluster, placed),
-                Some(peer) => peer_view(node, peer, placed),
+                Some(peer) => peer_view(node, cluster, peer, placed),
             };
             let lag = Some(wire_lag(lag::reckon(member.uid, &told)));
             let draining = view.stats.as_ref().is_some_and(|stats| stats.draining);
@@ -227,11 +228,13 @@ fn own_view(node: &Node, cluster: &Cluster, placed: NodeView) -> NodeView {
         stats: Some(node.status()),
         stats_at_ms: clock::now_ms(),
         version: version(),
+        protocol_level: node.features.supported.0,
+        commit: proto::build::COMMIT.into(),
         ..placed
     }
 }
 
-fn peer_view(node: &Node, peer: &Peer, placed: NodeView) -> NodeView {
+fn peer_view(node: &Node, cluster: &Cluster, peer: &Peer, placed: NodeView) -> NodeView {
     let health = peer.health();
     let opinion = node.opinions.of(peer.uid);
     let state = opinion.state.settled();
@@ -242,6 +245,10 @@ fn peer_view(node: &Node, peer: &Peer, placed: NodeView) -> NodeView {
     };
     let (beat, stats_at_ms) = health.beat.unzip();
     let beat = beat.unwrap_or_default();
+    let (protocol_level, version, commit) = match node.features.announcement(cluster, peer.uid) {
+        Some(announced) => (announced.level.0, announced.version, announced.commit),
+        None => (0, beat.version, beat.commit),
+    };
     NodeView {
         state: state_to_wire(state).into(),
         since_ms: opinion.since_ms,
@@ -250,7 +257,9 @@ fn peer_view(node: &Node, peer: &Peer, placed: NodeView) -> NodeView {
         stats: beat.stats,
         stats_at_ms: stats_at_ms.unwrap_or(0),
         latency_us: peer.latency_us(),
-        version: beat.version,
+        version,
+        protocol_level,
+        commit,
         ..placed
     }
 }

@@ -1,0 +1,21 @@
+//! What identifies a build: version, protocol level and commit.
+
+use std::sync::LazyLock;
+
+/// The version of all programs in the workspace.
+pub const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// The highest protocol level that this build supports. See `docs/upgrades.md`.
+pub const PROTOCOL_LEVEL: u32 = 3;
+
+/// The commit this was built from, or an empty string if it is unknown.
+pub const COMMIT: &str = env!("KVD_BUILD_COMMIT");
+
+/// What `--version` prints after the program name.
+pub fn description() -> &'static str {
+    static TEXT: LazyLock<String> = LazyLock::new(|| match COMMIT {
+        "" => format!("{VERSION} (protocol level {PROTOCOL_LEVEL})"),
+        commit => format!("{VERSION} (protocol level {PROTOCOL_LEVEL}, commit {commit})"),
+    });
+    &TEXT
+}
