@@ -445,12 +445,18 @@ pub fn condition_failed(key: &[u8], current: Option<Sibling>) -> Failure {
         }
         Some(there) => format!("it has a value of {} bytes", there.size),
     };
-    let what = format!("{key} is not as the write wants it");
+    let what = format!("precondition failed for key {key}");
     let mut failed = failure(ErrorCode::ConditionFailed, what, why);
-    failed.advice = "get it, and decide anew".into();
+    failed.advice = "read the key, and use a new request ID for the next attempt".into();
     failed.context = current.as_ref().map(|it| it.context.clone()).unwrap_or_default();
     failed.current = current;
     not_applied(failed)
+}
+
+/// A get whose `If-Match` does not name the current version.
+pub fn read_condition_failed(key: &[u8]) -> Failure {
+    let what = format!("precondition failed for key {}", key_text(key));
+    failure(ErrorCode::ConditionFailed, what, "If-Match does not list the current ETag")
 }
 
 /// There is nothing to add to.
@@ -462,16 +468,38 @@ pub fn not_a_number(key: &[u8]) -> Failure {
     not_applied(failed)
 }
 
-/// A retry that comes too late.
+/// A retry whose first attempt the register may no longer have on record.
 pub fn forgotten(key: &[u8]) -> Failure {
-    let what = format!("nobody knows any more whether this write of {} was made", key_text(key));
-    let why = "it was sent before, and the key was written too often since";
-    let mut unknown = failure(ErrorCode::Internal, what, why);
-    unknown.code = ErrorCode::QuorumUnmet.into();
+    let why =
+        "the request is a retry, and the key's request history no longer reaches back far enough";
+    undecidable(key, why)
+}
+
+/// A write whose client has since sent a request with a higher sequence number.
+pub fn fenced(key: &[u8]) -> Failure {
+    let why =
+        "the key has seen a request ID with the same first 16 digits and a higher sequence number";
+    undecidable(key, why)
+}
+
+fn undecidable(key: &[u8], why: &str) -> Failure {
+    let what =
+        format!("cannot determine whether this write to {} was already applied", key_text(key));
+    let mut unknown = failure(ErrorCode::QuorumUnmet, what, why);
     unknown.outcome = Outcome::Unknown.into();
-    unknown.state = "it may have been made, and will not be now (outcome: unknown)".into();
-    unknown.advice = "get it, and decide anew".into();
+    unknown.state =
+        "this attempt was not applied; an earlier one may have been (outcome: unknown)".into();
+    unknown.advice = "read the key, and use a new request ID if the write is still needed".into();
     unknown
+}
+
+/// A write that allows fallbacks, in a keyspace that cannot use them.
+pub fn sloppy_in_linearizable(keyspace: &str) -> Failure {
+    let why =
+        format!("keyspace {keyspace} is linearizable and needs a majority of a key's replicas");
+    let mut refused = argument("a sloppy quorum is not allowed", why);
+    refused.advice = "remove strict=false or --sloppy".into();
+    refused
 }
 
 /// A replica that lost data may have promised what it does not know of.

@@ -22,9 +22,11 @@ use proto::tls::Facts;
 use proto::v1;
 
 /// Samples that are whole: those of `kvd/tests/formats`.
-const SAMPLES: [&[u8]; 8] = [
+const SAMPLES: [&[u8]; 10] = [
     include_bytes!("formats/object-v1.bin"),
     include_bytes!("formats/object-v2.bin"),
+    include_bytes!("formats/object-v3.bin"),
+    include_bytes!("formats/object-v4.bin"),
     include_bytes!("formats/record-v1.bin"),
     include_bytes!("formats/context-v1.bin"),
     include_bytes!("formats/layout-v1.bin"),

@@ -13,6 +13,7 @@ use kvd::dynamo::key::Key;
 use kvd::dynamo::layout::{Change, Conflicts, Keyspace, Layout, Member, Mode};
 use kvd::dynamo::node::{ClusterId, Incarnation, KeyspaceId, RequestId, Uid};
 use kvd::dynamo::object::{Mine, Object, Rank, Record};
+use kvd::dynamo::register::{Ballot, Register, change};
 use kvd::dynamo::value::{Codec, Value};
 use kvd::dynamo::version::{Actor, Clock, Dot};
 use kvd::storage::record;
@@ -92,6 +93,20 @@ fn object_version_3() {
     let newest = Record { rank: terms.0, ends_ms: terms.1, ..record(compressed(Codec::Lz4), 3, 7) };
     let object = Object::from_parts(Clock::of_dots([dot(5, 9)]), [(dot(5, 9), newest)]);
     assert_eq!(Object::decode(sample("object-v3.bin", &object.encode())), Ok(object));
+}
+
+/// A register whose history records one add, decided by a retry.
+#[test]
+fn object_version_4() {
+    let (attempt, what) = (change::Attempt::Retry, change::What::More { by: 7, ends_ms: None });
+    let condition = change::Condition::None;
+    let add = change::Change { request: RequestId(3), attempt, condition, what };
+    let ballot = Ballot { time: 9, tag: 5 };
+    let proposer = change::Proposer { ballot, keeps_history: true, ..Default::default() };
+    let added = add.apply_after(&proposer, &Register::default(), |_| 1);
+    let stored = Object::decode(sample("object-v4.bin", &added.register.object().encode()));
+    let retried = add.apply_after(&proposer, &Register::of(stored.unwrap()), |_| 1);
+    assert_eq!((retried.done, retried.effect), (added.done, change::Effect::None));
 }
 
 #[test]

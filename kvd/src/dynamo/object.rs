@@ -24,6 +24,7 @@ use crate::dynamo::node::{Incarnation, RequestId};
 use crate::dynamo::small::SmallMap;
 use crate::dynamo::value::Value;
 use crate::dynamo::version::{Actor, Clock, Dot};
+use bytes::Bytes;
 use encoding::SIBLING_BYTES;
 use std::collections::BTreeSet;
 
@@ -44,6 +45,8 @@ pub const OBJECT_BYTES_MAX: usize = 32 * 1024 * 1024;
 pub struct Object {
     clock: Clock,
     siblings: SmallMap<Dot, Record>,
+    /// The encoded request history of a linearizable register; otherwise empty.
+    history: Bytes,
     mine: Option<Mine>,
     is_partial: bool,
 }
@@ -137,7 +140,18 @@ impl Object {
     pub fn from_parts(clock: Clock, siblings: impl IntoIterator<Item = (Dot, Record)>) -> Self {
         let siblings: SmallMap<Dot, Record> = siblings.into_iter().collect();
         assert!(siblings.keys().all(|dot| clock.covers(*dot)), "an object has seen its siblings");
-        Self { clock, siblings, mine: None, is_partial: false }
+        Self { clock, siblings, ..Self::default() }
+    }
+
+    /// The encoded request history. Its format belongs to [`crate::dynamo::register`].
+    pub fn history(&self) -> &Bytes {
+        &self.history
+    }
+
+    /// The same object with this request history.
+    pub fn with_history(mut self, history: Bytes) -> Self {
+        self.history = history;
+        self
     }
 
     /// What is left of a copy that was damaged: nothing, and a vote in no quorum.

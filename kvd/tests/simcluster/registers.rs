@@ -11,7 +11,7 @@ use super::*;
 use kvd::dynamo::history::Coverage;
 use kvd::dynamo::node::RequestId;
 use kvd::dynamo::object::Record;
-use kvd::dynamo::register::change::{Change, Condition, Done, What};
+use kvd::dynamo::register::change::{Attempt, Change, Condition, Done, What};
 use kvd::dynamo::register::{Ask, Ballot, Refused, Register};
 use kvd::dynamo::value::Value;
 use kvd::dynamo::version::Clock;
@@ -185,7 +185,8 @@ impl Sim {
         };
         let request = RequestId(u128::from(number + 1) << 64 | 1);
         let record = Record { value, request, checksum: 0, rank: None, ends_ms: None };
-        let change = Change { request, is_retry: false, condition, what: What::This(record) };
+        let change =
+            Change { request, attempt: Attempt::First, condition, what: What::This(record) };
         self.ask_for(at, key, change, (found, Some(is_put.then_some(number))));
     }
 
@@ -217,7 +218,7 @@ impl Sim {
         let Some(number) = self.rng.pick(&open) else { return false };
         self.note(|_| format!("n{at} is asked for request {number} again"));
         let request = &mut self.requests[number];
-        request.change.is_retry = true;
+        request.change.attempt = Attempt::Retry;
         let (key, change) = (request.key, request.change.clone());
         self.set_out((at, key), change, Task::Request(number));
         true
@@ -236,11 +237,17 @@ impl Sim {
             }
             Done::Read => register.name().map(|name| (name, None)), // there was nothing to delete
             Done::Otherwise => {
-                (step.found, step.left) = (Found::This(there), None);
+                // A retry repeats a recorded refusal, which the current value need not explain.
+                step.found = match (step.found, &request.change.condition) {
+                    (Found::This(None), Condition::Unchanged(_)) => Found::This(there),
+                    (Found::This(expected), _) if expected == there => Found::Not(expected),
+                    _ => Found::This(there),
+                };
+                step.left = None;
                 None
             }
-            Done::NoNumber => unreachable!("nobody adds anything"),
-            Done::Forgotten => {
+            Done::Added(..) | Done::NoNumber => unreachable!("nobody adds anything"),
+            Done::Forgotten | Done::Fenced => {
                 step.answered = None;
                 return;
             }

@@ -24,6 +24,8 @@ pub struct Told {
     pub register: Register,
     /// How often it had been started.
     pub starts: u64,
+    /// See [`crate::storage::Store::collected_through`].
+    pub collected: u64,
 }
 
 /// Of which promises something was made that is to be taken: who promised, and how often it had been started then.
@@ -68,9 +70,9 @@ pub async fn ask(
         answer::Body::Decide(DecideAnswer { above: Some(above), .. }) => {
             Ok(Err(Refused(from_wire(&above))))
         }
-        answer::Body::Decide(DecideAnswer { object, starts, .. }) => {
+        answer::Body::Decide(DecideAnswer { object, starts, collected, .. }) => {
             let register = register(object).map_err(|error| CallError::Lost(error.what))?;
-            Ok(Ok(Told { register, starts }))
+            Ok(Ok(Told { register, starts, collected }))
         }
         _ => Err(CallError::Lost("answered something else".into())),
     }
@@ -116,8 +118,8 @@ pub async fn asked(node: &Arc<Node>, from: Uid, it: DecideCall) -> Result<answer
         Err(Refused(above)) => {
             DecideAnswer { above: Some(to_wire(above)), ..DecideAnswer::default() }
         }
-        Ok(Told { register, starts }) => {
-            DecideAnswer { object: encoded(&register), above: None, starts }
+        Ok(Told { register, starts, collected }) => {
+            DecideAnswer { object: encoded(&register), above: None, starts, collected }
         }
     }))
 }
@@ -157,7 +159,8 @@ async fn here(
     if let (Some(taken), Ok(_)) = (taken, &decided) {
         node.leases.note(key, &taken);
     }
-    Ok(decided.map(|register| Told { register, starts }))
+    let collected = node.store.collected_through(key);
+    Ok(decided.map(|register| Told { register, starts, collected }))
 }
 
 /// Whether this node is a replica of the key, and the proposer knows all others.

@@ -123,7 +123,7 @@ pub(super) async fn joined(
         let key = Key::new(keyspace.id(), request.key.clone());
         let key = key.map_err(|error| errors::key(&error))?;
         let until = deadline(started, request.timeout_ms);
-        let (register, _) = register::read(node, &cluster, &key, (started, until)).await?;
+        let register = register::decided(node, &cluster, &key, (started, until)).await?;
         return Ok(register.into_object());
     }
     let (get, is_met) = look(node, request, started).await?;

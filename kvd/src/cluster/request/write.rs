@@ -224,15 +224,7 @@ impl ClientWrite {
     /// When its value ends, by this node's clock.
     fn ends_ms(&self, keyspace: &Keyspace) -> Result<Option<u64>, Failure> {
         let Self::Put(put) = self else { return Ok(None) };
-        let ttl_ms = keyspace.ttl_of(put.ttl_ms).ok_or_else(|| errors::ttl_too_long(keyspace))?;
-        match ttl_ms {
-            0 => Ok(None),
-            ttl_ms if ttl_ms > ttl::TTL_MS_MAX => Err(errors::argument(
-                "the ttl is not allowed",
-                format!("it has to be {}", ttl::WANTED),
-            )),
-            ttl_ms => Ok(Some(clock::now_ms() + ttl_ms)),
-        }
+        Ok(ttl_ms(keyspace, put.ttl_ms)?.map(|ttl_ms| clock::now_ms() + ttl_ms))
     }
 
     pub(super) fn forwarded(&self, checked: &Checked, timeout: Duration) -> CoordinateCall {
@@ -245,6 +237,17 @@ impl ClientWrite {
         };
         let rank = checked.intent.record.rank.map_or(0, |rank| rank.0);
         CoordinateCall { write: Some(write), rank, is_above: checked.is_above }
+    }
+}
+
+/// The TTL of a write that requests this one, or that leaves it to the keyspace. `None` means no expiry.
+pub(super) fn ttl_ms(keyspace: &Keyspace, asked: Option<u64>) -> Result<Option<u64>, Failure> {
+    match keyspace.ttl_of(asked).ok_or_else(|| errors::ttl_too_long(keyspace))? {
+        0 => Ok(None),
+        ttl_ms if ttl_ms > ttl::TTL_MS_MAX => {
+            Err(errors::argument("the ttl is not allowed", format!("it has to be {}", ttl::WANTED)))
+        }
+        ttl_ms => Ok(Some(ttl_ms)),
     }
 }
 

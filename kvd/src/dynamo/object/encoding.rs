@@ -1,18 +1,19 @@
 //! The bytes of an object, as they are stored and sent. All integers are big-endian.
 //! ```text
-//! version u8 = 1 to 3
+//! version u8 = 1 to 4
 //! n u32, then n × (actor u64, counter u64)     clock: seen up to, actors ascending
 //! n u32, then n × (actor u64, counter u64)     clock: single dots, ascending
 //! n u32, then n × sibling, dots ascending:
 //!   actor u64, counter u64, request u128, checksum u32,
 //!   codec u8 (0 none, 1 lz4, 2 zstd)           not in version 1
 //!   terms u8 (2 it has a rank, 4 it ends), rank u64, ends u64 (Unix ms), each if so
-//!                                              only in version 3
+//!                                              from version 3
 //!   length u32 (u32::MAX: tombstone),
 //!   length of what the client sent u32         only with a codec
 //!   value
+//! length u32, request history                  only in version 4
 //! ```
-//! An object is of version 3 if a value in it has a time to live, or if it has a rank: then it is one write alone,
+//! A linearizable register with a request history is of version 4. Any other object is of version 3 if a value in it has a time to live, or if it has a rank: then it is one write alone,
 //! the newest, or what a linearizable register holds. Else it is of version 2 if it holds a compressed value, and of
 //! version 1 if not: what several can say has one encoding, and nodes that read version 1 alone read it.
 
@@ -24,8 +25,10 @@ use crate::dynamo::value::{Codec, Value};
 use crate::dynamo::version::{Actor, Clock, Dot};
 use bytes::{Buf, BufMut, Bytes};
 
-/// The newest version, the one with ranks and ends.
-const VERSION: u8 = 3;
+/// The newest version, which adds the request history.
+const VERSION: u8 = 4;
+/// The version with ranks and expiry times.
+const VERSION_TERMS: u8 = 3;
 /// The one with compressed values.
 const VERSION_COMPRESSED: u8 = 2;
 /// The version without.
@@ -67,7 +70,8 @@ impl Object {
             _ => 2 + 8 * (record.rank.iter().count() + record.ends_ms.iter().count()),
         };
         let terms: usize = self.siblings.values().map(terms).sum();
-        self.bare_len() + terms + self.values().map(value).sum::<usize>()
+        let history = if version == VERSION { 4 + self.history.len() } else { 0 };
+        self.bare_len() + terms + history + self.values().map(value).sum::<usize>()
     }
 
     /// The same had no value been compressed: what it takes to show them, bytes.
@@ -88,7 +92,8 @@ impl Object {
     /// The oldest version that can say it.
     fn version(&self) -> u8 {
         match () {
-            () if self.siblings.values().any(Record::has_terms) => VERSION,
+            () if !self.history.is_empty() => VERSION,
+            () if self.siblings.values().any(Record::has_terms) => VERSION_TERMS,
             () if self.values().any(|value| value.codec().is_some()) => VERSION_COMPRESSED,
             () => VERSION_PLAIN,
         }
@@ -112,6 +117,10 @@ impl Object {
             out.put_u128(record.request.0);
             out.put_u32(record.checksum);
             put_value(out, record, version);
+        }
+        if version == VERSION {
+            out.put_u32(self.history.len() as u32);
+            out.put_slice(&self.history);
         }
     }
 
@@ -138,7 +147,15 @@ impl Object {
         if is_ranked && siblings.len() != 1 {
             return Err(DecodeError::Malformed("more than the newest write"));
         }
-        let object = Self { clock, siblings, mine: None, is_partial: false };
+        let mut history = Bytes::new();
+        if version == VERSION {
+            if !is_ranked {
+                return Err(DecodeError::Malformed("a request history outside a register"));
+            }
+            let length = get_count(&mut bytes, 1)?;
+            history = bytes.split_to(length);
+        }
+        let object = Self { clock, siblings, history, mine: None, is_partial: false };
         match bytes.len() {
             0 if object.version() != version => {
                 Err(DecodeError::Malformed("a version newer than it needs"))
@@ -202,7 +219,7 @@ fn get_sibling(bytes: &mut Bytes, version: u8) -> Result<(Dot, Record), DecodeEr
     let checksum = bytes.try_get_u32().map_err(|_| DecodeError::Short)?;
     let codec = get_codec(bytes, version)?;
     let (rank, ends_ms, is_more) = match version {
-        VERSION => get_terms(bytes)?,
+        VERSION_TERMS.. => get_terms(bytes)?,
         _ => (None, None, false),
     };
     if is_more {
@@ -248,7 +265,7 @@ fn put_value(out: &mut Vec<u8>, record: &Record, version: u8) {
     if version > VERSION_PLAIN {
         out.put_u8(Codec::to_byte(value.and_then(Value::codec)));
     }
-    if version == VERSION {
+    if version >= VERSION_TERMS {
         put_terms(out, (record.rank, record.ends_ms), false);
     }
     let Some(value) = value else { return out.put_u32(TOMBSTONE) };

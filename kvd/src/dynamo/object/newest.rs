@@ -35,6 +35,7 @@ impl Object {
         let is_news = theirs > ours;
         if is_news {
             (self.clock, self.siblings) = (other.clock.clone(), other.siblings.clone());
+            self.history = other.history.clone();
         }
         Some(is_news)
     }

@@ -1,102 +1,176 @@
-//! What clients may ask of a register, and what comes of it.
+//! The state machine of a register: client requests and their results.
+//!
+//! A request takes effect at most once, however many attempts arrive and in whatever order. An
+//! attempt is acknowledged only if the register proves that the request was applied. If the
+//! register cannot tell, it applies nothing and the outcome is unknown.
 
-use super::{Ballot, Register};
+use super::history::{Entry, History, Verdict};
+use super::{Ballot, Register, SUPERSEDED, UNWRITTEN, clients};
+use crate::dynamo::clock::Counter;
 use crate::dynamo::node::RequestId;
-use crate::dynamo::object::{self, Record};
+use crate::dynamo::object::{self, Record, encoding};
 use crate::dynamo::value::Value;
 use crate::dynamo::version::{Clock, Dot};
 use bytes::Bytes;
 
-/// One request. Asked twice, it is carried out once.
+/// A client's retry is recognized, or answered as unknown, for this long after the first attempt.
+pub const RETRY_WINDOW_MS: u64 = 60 * 60 * 1000;
+
+/// One request.
 #[derive(Clone, Debug)]
 pub struct Change {
-    /// Its name.
+    /// Shared by all attempts of the request.
     pub request: RequestId,
-    /// It may have been carried out before.
-    pub is_retry: bool,
-    /// Only then.
+    /// Whether another attempt may exist.
+    pub attempt: Attempt,
+    /// The precondition.
     pub condition: Condition,
-    /// What is to be there.
+    /// The operation.
     pub what: What,
 }
 
-/// When a change is made.
+/// What is known about other attempts of a request.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Attempt {
+    /// No other attempt is known.
+    First,
+    /// This node forwarded the request a moment ago and received no response.
+    Failover,
+    /// The client marked the request as a retry. The earlier attempt may be of any age.
+    Retry,
+}
+
+/// The precondition of a write.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Condition {
-    /// Always.
+    /// The write is unconditional.
     None,
-    /// There is no value.
+    /// The key has no value.
     Absent,
-    /// What is there is what this context names.
+    /// The key has a value.
+    Present,
+    /// The key is at a version that this context covers.
     Unchanged(Clock),
 }
 
-/// What is to be there.
+/// An operation on a register.
 #[derive(Clone, Debug)]
 pub enum What {
-    /// What there is.
+    /// Read it.
     Same,
-    /// This, which may be nothing.
+    /// Store this value or tombstone.
     This(Record),
-    /// This much more than there is.
-    More(i64),
+    /// Add to its number.
+    More {
+        /// The increment.
+        by: i64,
+        /// The TTL of the counter if this request creates it, encoded by [`end_after`].
+        ends_ms: Option<u64>,
+    },
+    /// Replace an expired value with this tombstone. The condition makes the operation idempotent,
+    /// so it needs no deduplication.
+    Expire(Record),
 }
 
-/// What came of it.
+/// The result of a request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Done {
-    /// It was looked at.
+    /// A read, or a delete of a key that has no value.
     Read,
-    /// It was changed, by the write of this name. If it was tried before and others have written since, it has a
-    /// name that nothing else has, and that is below all others: who goes on from it has not seen what there is.
+    /// The write created this version. For a retry that other writes have followed, the version is
+    /// [`SUPERSEDED`], because the client has not seen the current value.
     Written(Dot),
-    /// It is not as the condition says.
+    /// Like `Written`, with the sum that the add produced.
+    Added(Dot, i64),
+    /// The precondition failed.
     Otherwise,
-    /// There is no number to add to, or none that is so large.
+    /// The value is not an integer, or the sum overflows.
     NoNumber,
-    /// It was tried before, and so much was written since that nobody knows whether it was carried out.
+    /// The result of an earlier attempt is no longer recorded. Nothing was applied now.
     Forgotten,
+    /// The client has since sent a request with a higher sequence number. Nothing was applied now.
+    Fenced,
 }
 
 impl Done {
-    /// Whether another try of the same write may still be made once the key has changed: a request that wrote
-    /// nothing is not remembered. `Forgotten` tells the client as much by itself.
-    pub fn leaves_other_tries_open(&self) -> bool {
+    /// Whether the request was decided without changing the value.
+    pub fn is_refusal(&self) -> bool {
         matches!(self, Self::Read | Self::Otherwise | Self::NoNumber)
     }
 }
 
-/// A value that is there for so long says so where others say until when, as if it were in a far future: no clock
-/// takes it for over, and what ends is found in one place.
-const FOR_SO_LONG: u64 = 1 << 62;
-
-/// How long a value of a register is to be there, milliseconds.
-pub fn ttl_of(record: &Record) -> Option<u64> {
-    record.ends_ms.and_then(|ends_ms| ends_ms.checked_sub(FOR_SO_LONG))
+/// The proposer's state when it applies a request.
+#[derive(Clone, Copy, Default, Debug)]
+pub struct Proposer {
+    /// The ballot of this round.
+    pub ballot: Ballot,
+    /// The wall clock, in Unix milliseconds.
+    pub now_ms: u64,
+    /// Whether every member can decode a request history.
+    pub keeps_history: bool,
+    /// The newest ballot time of a collected tombstone that may have belonged to this key.
+    pub collected: u64,
+    /// Set if an earlier round proposed this write, which may then have been decided.
+    pub sent: Option<Sent>,
 }
 
-/// What a record says that is to be there for so long.
+/// A write that an earlier round proposed.
+#[derive(Clone, Copy, Debug)]
+pub struct Sent {
+    /// The write that it was to follow. A register that still records that write cannot have
+    /// evicted this one.
+    pub after: Option<RequestId>,
+}
+
+/// How a request changes a register.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Effect {
+    /// The register is unchanged.
+    None,
+    /// Only the request history changes.
+    History,
+    /// The value changes.
+    Value,
+}
+
+/// A request applied to a register.
+#[derive(Clone, Debug)]
+pub struct Applied {
+    /// The state to propose.
+    pub register: Register,
+    /// The result, once that state is decided.
+    pub done: Done,
+    /// How the state differs from the previous one.
+    pub effect: Effect,
+}
+
+/// A register stores a TTL in the expiry field, offset into the far future. No clock then treats
+/// the value as expired, and the expiry index still finds it.
+const TTL_OFFSET: u64 = 1 << 62;
+
+/// The TTL of a register's value, in milliseconds.
+pub fn ttl_of(record: &Record) -> Option<u64> {
+    record.ends_ms.and_then(|ends_ms| ends_ms.checked_sub(TTL_OFFSET))
+}
+
+/// The expiry field that encodes this TTL.
 pub fn end_after(ttl_ms: u64) -> u64 {
-    FOR_SO_LONG + ttl_ms
+    TTL_OFFSET + ttl_ms
 }
 
 impl Change {
-    /// Nothing but a look.
+    /// A read.
     pub fn read() -> Self {
-        Self {
-            request: RequestId(0),
-            is_retry: false,
-            condition: Condition::None,
-            what: What::Same,
-        }
+        let (attempt, condition) = (Attempt::First, Condition::None);
+        Self { request: RequestId(0), attempt, condition, what: What::Same }
     }
 
-    /// Whether it changes nothing, whatever there is.
+    /// Whether the request is a read.
     pub fn is_read(&self) -> bool {
         matches!(self.what, What::Same)
     }
 
-    /// What it brings, bytes.
+    /// The stored size of the value in the request, in bytes.
     pub fn bytes(&self) -> usize {
         match &self.what {
             What::This(Record { value: Some(value), .. }) => value.stored().len(),
@@ -104,63 +178,172 @@ impl Change {
         }
     }
 
-    /// What there is to be decided of what there is, under this ballot, and what that makes of the request.
-    /// `checksum`: of the number that is put there.
-    pub fn apply(
-        &self,
-        there: &Register,
-        ballot: Ballot,
-        checksum: impl Fn(&[u8]) -> u32,
-    ) -> (Register, Done) {
-        self.apply_after(None, there, ballot, checksum)
-    }
-
-    /// The same for a proposer that has tried before, to follow the request it was `sent_after`: a register that still
-    /// knows that one cannot have forgotten this. Else on a key that many have written every round that met another
-    /// would end as unknown.
+    /// Applies the request to the newest accepted state of a register. `checksum` computes the
+    /// checksum of a value that an add creates.
     pub fn apply_after(
         &self,
-        sent_after: Option<RequestId>,
+        proposer: &Proposer,
         there: &Register,
-        ballot: Ballot,
         checksum: impl Fn(&[u8]) -> u32,
-    ) -> (Register, Done) {
-        let same = |done| (there.proposed(ballot), done);
-        let write = |record: Record| {
-            let next = there.written(record, ballot);
-            let name = next.name().expect("it was just written");
-            (next, Done::Written(name))
+    ) -> Applied {
+        let unchanged = |done| Applied {
+            register: there.proposed(proposer.ballot),
+            done,
+            effect: Effect::None,
         };
-        if let What::Same = self.what {
-            return same(Done::Read);
+        if self.is_read() {
+            return unchanged(Done::Read);
         }
-        if there.knows(self.request) {
-            return same(Done::Written(there.name_of(self.request)));
+        let mut history = there.history();
+        // An existing history proves that the feature is active, even if this node does not know yet.
+        let keeps_history = proposer.keeps_history || there.has_history();
+        let recorded = |history: &History, done| {
+            let register = there.with_history(history, proposer.ballot);
+            Applied { register, done, effect: Effect::History }
+        };
+        let is_expiry = matches!(self.what, What::Expire(_));
+        let is_retry = self.attempt > Attempt::First;
+        let is_earlier = |entry: &&Entry| entry.fingerprint == self.fingerprint(entry.verdict);
+        let earlier = history.find(self.request).find(is_earlier).copied();
+        if let Some(entry) = earlier {
+            let done = self.result(entry.verdict, there);
+            // A delayed retry is evaluated again once its refusal is evicted. An evicted write needs
+            // no such protection, because a delayed retry of it is answered as unknown.
+            return match is_retry && !entry.verdict.is_write() && history.record_retry(entry) {
+                true => recorded(&history, done),
+                false => unchanged(done),
+            };
         }
-        let would_know = sent_after.is_some_and(|before| there.knows_all_after(before));
-        if self.is_retry && there.has_forgotten() && !would_know {
-            return same(Done::Forgotten);
+        if !is_expiry && let Some(done) = self.result_if_unrecorded(proposer, there, &history) {
+            return unchanged(done);
         }
+        let (verdict, record) = self.evaluate(there, checksum);
+        let entry =
+            Entry { request: self.request, fingerprint: self.fingerprint(verdict), verdict };
+        history.record(entry);
+        if is_retry {
+            history.record_retry(entry);
+        }
+        match record {
+            Some(record) => {
+                let history = keeps_history.then_some(&history);
+                let register = there.written(record, history, proposer.ballot, proposer.now_ms);
+                Applied { done: self.result(verdict, &register), register, effect: Effect::Value }
+            }
+            None if keeps_history && !is_expiry => recorded(&history, self.result(verdict, there)),
+            None => unchanged(self.result(verdict, there)),
+        }
+    }
+
+    /// The result of a request that is not in the history and must still not be evaluated.
+    fn result_if_unrecorded(
+        &self,
+        proposer: &Proposer,
+        there: &Register,
+        history: &History,
+    ) -> Option<Done> {
+        let table = there.clients();
+        if clients::is_last(table, self.request) {
+            // The client table has no sums. The value is this add's sum only until the next write.
+            let verdict = match self.what {
+                What::More { .. } if there.last_request() == Some(self.request) => {
+                    number(there).map(|sum| Verdict::Added { sum })
+                }
+                What::More { .. } => None,
+                _ => Some(Verdict::Written),
+            };
+            return Some(verdict.map_or(Done::Forgotten, |verdict| self.result(verdict, there)));
+        }
+        if clients::fences(table, self.request) || history.fences(self.request) {
+            return Some(Done::Fenced);
+        }
+        let has_evicted = history.has_evicted_writes() || clients::is_full(table);
+        let may_be_forgotten = match proposer.sent {
+            Some(Sent { after }) => {
+                let is_recorded = |write| {
+                    history.reaches_back_to(write)
+                        || (clients::is_last(table, write) && !history.has_evicted_writes())
+                };
+                has_evicted && !after.is_some_and(is_recorded)
+            }
+            None => match self.attempt {
+                Attempt::First => false,
+                // Collecting a tombstone takes longer than any request lasts.
+                Attempt::Failover => has_evicted,
+                Attempt::Retry => {
+                    let window = Counter::at_ms(proposer.now_ms.saturating_sub(RETRY_WINDOW_MS));
+                    has_evicted || proposer.collected > window.0
+                }
+            },
+        };
+        may_be_forgotten.then_some(Done::Forgotten)
+    }
+
+    /// The verdict on a new request, and the record that it writes.
+    fn evaluate(
+        &self,
+        there: &Register,
+        checksum: impl Fn(&[u8]) -> u32,
+    ) -> (Verdict, Option<Record>) {
         if !self.condition.holds(there) {
-            return same(Done::Otherwise);
+            return (Verdict::ConditionFailed, None);
         }
         match &self.what {
-            What::Same => same(Done::Read),
-            What::This(record) if record.value.is_none() && there.value().is_none() => {
-                same(Done::Read)
+            What::This(record) | What::Expire(record)
+                if record.value.is_some() || there.value().is_some() =>
+            {
+                (Verdict::Written, Some(record.clone()))
             }
-            What::This(record) => write(record.clone()),
-            What::More(by) => match number(there).and_then(|number| number.checked_add(*by)) {
-                Some(sum) => {
-                    let (text, ends_ms) =
-                        (Bytes::from(sum.to_string()), there.value().and_then(|it| it.ends_ms));
-                    let (request, checksum) = (self.request, checksum(&text));
-                    let value = Some(Value::Plain(text));
-                    write(Record { value, request, checksum, rank: None, ends_ms })
-                }
-                None => same(Done::NoNumber),
-            },
+            What::Same | What::This(_) | What::Expire(_) => (Verdict::NothingToDelete, None),
+            What::More { by, ends_ms } => {
+                let Some(sum) = number(there).and_then(|number| number.checked_add(*by)) else {
+                    return (Verdict::NotANumber, None);
+                };
+                let text = Bytes::from(sum.to_string());
+                let record = Record {
+                    request: self.request,
+                    checksum: checksum(&text),
+                    value: Some(Value::Plain(text)),
+                    rank: None,
+                    ends_ms: there.value().map_or(*ends_ms, |counter| counter.ends_ms),
+                };
+                (Verdict::Added { sum }, Some(record))
+            }
         }
+    }
+
+    /// The result that a verdict stands for while the register is in this state.
+    fn result(&self, verdict: Verdict, register: &Register) -> Done {
+        match verdict {
+            Verdict::Written => Done::Written(register.name_of(self.request)),
+            Verdict::Added { sum } => Done::Added(register.name_of(self.request), sum),
+            Verdict::NothingToDelete if register.value().is_some() => Done::Written(SUPERSEDED),
+            Verdict::NothingToDelete => Done::Read,
+            Verdict::ConditionFailed => Done::Otherwise,
+            Verdict::NotANumber => Done::NoNumber,
+        }
+    }
+
+    /// A hash of the request's content. It includes the condition only for a failed condition: a
+    /// client that reads the key again and keeps the request ID is making a new attempt to write,
+    /// unless the first attempt succeeded.
+    fn fingerprint(&self, verdict: Verdict) -> u32 {
+        let mut bytes = match &self.what {
+            What::Same => Vec::new(),
+            What::This(record) | What::Expire(record) => {
+                [&[u8::from(record.value.is_some())][..], &record.checksum.to_be_bytes()].concat()
+            }
+            What::More { by, .. } => [&[2][..], &by.to_be_bytes()].concat(),
+        };
+        if verdict == Verdict::ConditionFailed {
+            match &self.condition {
+                Condition::None => {}
+                Condition::Absent => bytes.push(0),
+                Condition::Present => bytes.push(1),
+                Condition::Unchanged(seen) => encoding::put_clock(&mut bytes, seen),
+            }
+        }
+        crc32fast::hash(&bytes)
     }
 }
 
@@ -169,16 +352,19 @@ impl Condition {
         match self {
             Self::None => true,
             Self::Absent => there.value().is_none(),
+            Self::Present => there.value().is_some(),
             Self::Unchanged(seen) => match there.name() {
                 Some(name) => seen.covers(name),
-                None => seen.is_empty(),
+                None => seen.is_empty() || seen.covers(UNWRITTEN),
             },
         }
     }
 }
 
-/// The number that a register holds: 0 if it holds nothing.
+/// The number in a register, which is 0 if it has no value.
 pub fn number(there: &Register) -> Option<i64> {
-    let held = there.value().filter(|record| record.value.is_some());
-    held.map_or(Some(0), object::number)
+    there.value().map_or(Some(0), object::number)
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,10 +1,11 @@
-//! The last request of each client that has written a register lately: a retry finds itself there.
+//! The client table: the last request of each client that recently wrote a register.
 //!
-//! A request's id is that of its client, 8 bytes, and a number that grows. Ids that are all random do as well: then
-//! each request is a client's only one, and its number says nothing of its age. So the order is kept too.
+//! Registers use it instead of a request history until every member can decode one. After that the
+//! table is only consulted, and it is dropped when the history first evicts a write.
 //!
-//! They are stored where other objects have the counters of actors:
-//! actor: clients that have written since (6 bits) · hash of the client (58 bits); counter: the number.
+//! A request ID is read as a client ID (8 bytes) and a sequence number (8 bytes). The table is stored
+//! in the object's version vector: the actor is the entry's age (6 bits) and a hash of the client ID
+//! (58 bits), and the counter is the sequence number.
 
 use crate::dynamo::clock::Counter;
 use crate::dynamo::node::RequestId;
@@ -20,15 +21,22 @@ const HASH_BITS: u32 = u64::BITS - AGE_BITS;
 /// As they are stored: who wrote last comes first.
 pub(super) type Clients = SmallMap<Actor, Counter>;
 
-/// Whether this request was carried out, or a later one of its client.
-pub(super) fn know(clients: &Clients, request: RequestId) -> bool {
+/// Whether the request's client has since sent a later one. The table cannot tell whether such a
+/// request was applied.
+pub(super) fn fences(clients: &Clients, request: RequestId) -> bool {
     let (client, number) = parts_of(request);
-    entries(clients).any(|(known, last)| known == client && number <= last)
+    entries(clients).any(|(known, last)| known == client && number < last)
 }
 
-/// Whether this very request is still there, and so is each client that has written since.
-pub(super) fn reach_back_to(clients: &Clients, request: RequestId) -> bool {
+/// Whether this is the last applied request of its client. If so, every client that has written
+/// since is in the table too.
+pub(super) fn is_last(clients: &Clients, request: RequestId) -> bool {
     entries(clients).any(|entry| entry == parts_of(request))
+}
+
+/// Whether the table may have evicted a client.
+pub(super) fn is_full(clients: &Clients) -> bool {
+    clients.len() >= CLIENTS_MAX
 }
 
 /// The same clients once this request was carried out.

@@ -10,16 +10,18 @@
 //! |---|---|
 //! | here | what a replica holds, and how it answers |
 //! | `change` | what clients may ask for, and what comes of it |
-//! | `clients` | which requests it remembers |
+//! | `history` | recent requests and their results |
+//! | `clients` | the older form of that record |
 //! | `round` | one try to decide, from the proposer's side |
 //!
 //! A register is stored as an [`Object`] of one sibling, whose rank and dot are the ballot under which it was
 //! taken. So of two copies the one of the higher ballot is the newer, as where the newest write wins. The
-//! clock says which request of each client was carried out last: a retry finds itself there. What was promised
+//! object also carries the request history that deduplicates retries. What was promised
 //! is kept where other objects have `mine`: it is this replica's own, and never learned from another.
 
 pub mod change;
 mod clients;
+mod history;
 pub mod round;
 #[cfg(test)]
 mod tests;
@@ -28,7 +30,20 @@ use crate::dynamo::clock::Counter;
 use crate::dynamo::node::{Incarnation, RequestId};
 use crate::dynamo::object::{Mine, Object, Rank, Record};
 use crate::dynamo::version::{Actor, Clock, Dot};
-use clients::{CLIENTS_MAX, Clients};
+use bytes::Bytes;
+use clients::Clients;
+use history::History;
+
+/// The version of a key that was never written, or whose tombstone has been collected.
+pub const UNWRITTEN: Dot = Dot { actor: Actor(0), counter: Counter(0) };
+
+/// The version reported for a write that later writes have replaced. No register has this version,
+/// so a context that covers only it matches nothing.
+pub const SUPERSEDED: Dot = Dot { actor: Actor(u64::MAX), counter: Counter(0) };
+
+/// A context that covers this version imposes no condition. It lets the response to an
+/// unconditional write with an unknown outcome carry a context for the retry.
+pub const ANY_VERSION: Dot = Dot { actor: Actor(u64::MAX), counter: Counter(1) };
 
 /// Orders all tries to decide about a key. No two have the same.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
@@ -143,20 +158,38 @@ impl Register {
         self.0.siblings().values().next().filter(|record| record.value.is_some())
     }
 
-    /// The name of the write that made it what it is: the ballot under which it was made first. `None`: none
-    /// has, or all is forgotten.
+    /// Whether it has accepted nothing.
+    pub fn is_blank(&self) -> bool {
+        self.0.siblings().is_empty()
+    }
+
+    /// The version of the last write, or `None` if there has been none.
     pub fn name(&self) -> Option<Dot> {
         let ballot = self.0.siblings().keys().next()?;
         let dots = self.0.clock().dots();
         Some(*dots.iter().find(|dot| *dot != ballot).unwrap_or(ballot))
+            .filter(|it| *it != UNWRITTEN)
     }
 
-    /// The name of the write that a request left. Once others have written nobody knows it any more: then it is one
-    /// that no write has.
+    /// The version that an applied request created, or [`SUPERSEDED`] if other writes followed it.
     pub fn name_of(&self, request: RequestId) -> Dot {
-        let is_its = self.0.siblings().values().any(|record| record.request == request);
-        let replaced = Dot { actor: Actor((request.0 >> 64) as u64), counter: Counter::default() };
-        self.name().filter(|_| is_its).unwrap_or(replaced)
+        self.name().filter(|_| self.last_request() == Some(request)).unwrap_or(SUPERSEDED)
+    }
+
+    /// The context that matches the current state. The context of a deleted key also matches after
+    /// its tombstone is collected, because clients cannot observe collection.
+    pub fn context(&self) -> Clock {
+        match self.name() {
+            None => Clock::new(),
+            Some(name) if self.value().is_some() => Clock::of_dots([name]),
+            Some(name) => Clock::of_dots([name, UNWRITTEN]),
+        }
+    }
+
+    /// The newest ballot or version time in the register. A replica that drops the register must
+    /// promise only later ballots.
+    pub fn newest_time(&self) -> u64 {
+        self.taken().max(self.promised()).time.max(self.name().map_or(0, |name| name.counter.0))
     }
 
     /// Whether it lacks nothing that another replica has taken.
@@ -164,45 +197,69 @@ impl Register {
         self.taken() >= other.taken()
     }
 
-    /// Whether this request was carried out, or a later one of its client.
-    pub fn knows(&self, request: RequestId) -> bool {
-        clients::know(self.0.clock().upto(), request)
-    }
-
-    /// Whether clients made requests that it does not know any more.
-    pub fn has_forgotten(&self) -> bool {
-        self.0.clock().upto().len() >= CLIENTS_MAX
-    }
-
-    /// The request that made it what it is.
+    /// The request of the last write.
     pub fn last_request(&self) -> Option<RequestId> {
-        self.0.siblings().values().next().map(|record| record.request)
+        self.name().and(self.0.siblings().values().next()).map(|record| record.request)
     }
 
-    /// Whether it knows all requests that were carried out after this one.
-    pub fn knows_all_after(&self, request: RequestId) -> bool {
-        clients::reach_back_to(self.0.clock().upto(), request)
+    /// Whether it has a request history, and therefore records refusals.
+    pub fn has_history(&self) -> bool {
+        !self.0.history().is_empty()
     }
 
-    /// The same under another ballot.
+    fn history(&self) -> History {
+        History::decode(self.0.history())
+    }
+
+    fn clients(&self) -> &Clients {
+        self.0.clock().upto()
+    }
+
+    /// The same state under another ballot.
     pub fn proposed(&self, ballot: Ballot) -> Self {
-        match (self.name(), self.0.siblings().values().next()) {
-            (Some(name), Some(record)) => {
-                Self::made_of(self.0.clock().upto().clone(), name, record.clone(), ballot)
-            }
-            _ => Self::default(),
+        match self.is_blank() {
+            true => Self::default(),
+            false => self.with_encoded_history(self.0.history().clone(), ballot),
         }
     }
 
-    /// What a write leaves.
-    pub fn written(&self, record: Record, ballot: Ballot) -> Self {
-        let clients = clients::after(self.0.clock().upto(), record.request);
-        Self::made_of(clients, ballot.dot(), record, ballot)
+    /// The same value with another request history.
+    fn with_history(&self, history: &History, ballot: Ballot) -> Self {
+        self.with_encoded_history(history.encode(), ballot)
     }
 
-    fn made_of(clients: Clients, name: Dot, record: Record, ballot: Ballot) -> Self {
+    fn with_encoded_history(&self, history: Bytes, ballot: Ballot) -> Self {
+        let tombstone =
+            Record { value: None, request: RequestId(0), checksum: 0, rank: None, ends_ms: None };
+        let record = self.0.siblings().values().next().cloned().unwrap_or(tombstone);
+        let name = self.name().unwrap_or(UNWRITTEN);
+        Self::made_of((self.clients().clone(), history), name, record, ballot)
+    }
+
+    /// The state after a write. Without a history, the client table records the request.
+    fn written(
+        &self,
+        record: Record,
+        history: Option<&History>,
+        ballot: Ballot,
+        now_ms: u64,
+    ) -> Self {
+        let requests = match history {
+            None => (clients::after(self.clients(), record.request), Bytes::new()),
+            Some(history) if history.has_evicted_writes() => (Clients::new(), history.encode()),
+            Some(history) => (self.clients().clone(), history.encode()),
+        };
+        // A ballot that was promised with the previous write is as old as that write, but clients
+        // read the write time and the expiry time from the version.
+        let after_last = self.name().map_or(0, |name| name.counter.0.saturating_add(1));
+        let time = ballot.time.max(Counter::at_ms(now_ms).0).max(after_last);
+        Self::made_of(requests, Ballot { time, ..ballot }.dot(), record, ballot)
+    }
+
+    fn made_of(requests: (Clients, Bytes), name: Dot, record: Record, ballot: Ballot) -> Self {
+        let (clients, history) = requests;
         let record = Record { rank: Some(Rank(ballot.time)), ..record };
         let clock = Clock::from_parts(clients, [name, ballot.dot()].into());
-        Self(Object::from_parts(clock, [(ballot.dot(), record)]))
+        Self(Object::from_parts(clock, [(ballot.dot(), record)]).with_history(history))
     }
 }

@@ -1,7 +1,6 @@
 //! Replicas, proposers and a network that does what it likes, on a seed. Every client appends its own number to
 //! the value, or reads it: so what each is told says exactly what came before it.
 
-use super::change::{Change, Condition, Done, What};
 use super::round::{Round, Stand};
 use super::*;
 use crate::dynamo::node::Uid;
@@ -118,7 +117,7 @@ fn appended(there: &Register, client: usize, ballot: Ballot) -> Register {
         rank: None,
         ends_ms: None,
     };
-    there.written(record, ballot)
+    there.written(record, None, ballot, 0)
 }
 
 impl World {
@@ -448,7 +447,7 @@ fn what_was_learned_since_is_not_replaced_by_what_is_older() {
         rank: None,
         ends_ms: None,
     };
-    let made = |time| Register::default().written(record.clone(), ballot(time));
+    let made = |time| Register::default().written(record.clone(), None, ballot(time), 0);
     let mut register = Register::default().answer(Ask::Promise(ballot(3)), 0).unwrap();
     assert!(!register.learn(&made(2)), "it promised to take nothing below");
     assert!(register.learn(&made(5)));
@@ -456,92 +455,4 @@ fn what_was_learned_since_is_not_replaced_by_what_is_older() {
         register.answer(Ask::Take { ballot: ballot(3), register: made(3), next: ballot(4) }, 0),
         Err(Refused(ballot(5)))
     );
-}
-
-#[test]
-fn a_retry_finds_itself_however_much_others_have_written() {
-    let record = |client: u128, number: u128| Record {
-        value: Some(Value::Plain("v".into())),
-        request: RequestId(client << 64 | number),
-        checksum: 0,
-        rank: None,
-        ends_ms: None,
-    };
-    let mut register = Register::default();
-    for time in 1..=1000 {
-        let of = record((time % 7).into(), time.into());
-        register = register.written(of, Ballot { time, tag: 1 });
-    }
-    assert!(register.knows(RequestId(3 << 64 | 997)) && !register.knows(RequestId(3 << 64 | 1001)));
-    assert!(!register.has_forgotten());
-    let again = register.proposed(Ballot { time: 9999, tag: 1 });
-    assert_eq!((again.name(), again.taken().time), (register.name(), 9999));
-    assert_eq!(again.proposed(Ballot { time: 10_000, tag: 2 }).name(), register.name());
-    let bytes = Bytes::from(again.object().encode());
-    assert_eq!(Object::decode(bytes).as_ref(), Ok(again.object()));
-    // Of too many clients those are forgotten that have not written for longest.
-    for client in 10..10 + CLIENTS_MAX as u128 {
-        let time = 20_000 + client as u64;
-        register = register.written(record(client, time.into()), Ballot { time, tag: 1 });
-    }
-    assert!(register.has_forgotten() && !register.knows(RequestId(3 << 64 | 997)));
-    assert!(register.knows(RequestId(10 << 64 | 20_010)));
-}
-
-#[test]
-fn a_retry_that_others_have_written_after_is_not_told_that_it_saw_theirs() {
-    let put = |client: u128, condition| {
-        let request = RequestId(client << 64 | 1);
-        let value = Some(Value::Plain("v".into()));
-        let record = Record { value, request, checksum: 0, rank: None, ends_ms: None };
-        Change { request, is_retry: false, condition, what: What::This(record) }
-    };
-    let at = |time| Ballot { time, tag: 1 };
-    let apply = |there: &Register, change: &Change, time| change.apply(there, at(time), |_| 0);
-    let first = put(1, Condition::None);
-    let (mine, done) = apply(&Register::default(), &first, 1);
-    let again = Change { is_retry: true, ..first };
-    assert_eq!(apply(&mine, &again, 2).1, done, "nothing has changed");
-    let (theirs, _) = apply(&mine, &put(2, Condition::None), 3);
-    let (same, Done::Written(name)) = apply(&theirs, &again, 4) else { panic!("it was made") };
-    assert_eq!(same.name(), theirs.name());
-    assert!(name.counter < mine.name().unwrap().counter);
-    let next = put(3, Condition::Unchanged(Clock::of_dots([name])));
-    assert_eq!(apply(&theirs, &next, 5).1, Done::Otherwise);
-}
-
-#[test]
-fn of_requests_with_random_ids_the_last_ones_are_remembered() {
-    let id = |time: u64| {
-        RequestId(u128::from(time).wrapping_mul(0x2360_ed05_1fc6_5da4_4385_df64_9fcc_f645))
-    };
-    let mut register = Register::default();
-    for time in 1..=1000 {
-        let record =
-            Record { value: None, request: id(time), checksum: 0, rank: None, ends_ms: None };
-        register = register.written(record, Ballot { time, tag: 1 });
-    }
-    let known: Vec<u64> = (1..=2000).filter(|time| register.knows(id(*time))).collect();
-    assert_eq!(known, Vec::from_iter(1001 - CLIENTS_MAX as u64..=1000));
-}
-
-#[test]
-fn a_second_round_is_unknown_only_if_the_first_may_have_been_forgotten() {
-    let add = |client: u64, is_retry| {
-        let request = RequestId(u128::from(client) << 64);
-        Change { request, is_retry, condition: Condition::None, what: What::More(1) }
-    };
-    let at = |time| Ballot { time, tag: 1 };
-    let write = |there: Register, client| add(client, false).apply(&there, at(client), |_| 0).0;
-    let before = (1..100).fold(Register::default(), write);
-    for others in 0..2 * CLIENTS_MAX as u64 {
-        // The first round was decided, or it was not.
-        for first in [100, 101] {
-            let there = (first..101 + others).fold(before.clone(), write);
-            match add(100, true).apply_after(before.last_request(), &there, at(999), |_| 0) {
-                (_, Done::Forgotten) => assert!(others >= CLIENTS_MAX as u64),
-                (next, _) => assert_eq!(change::number(&next), Some(100 + others as i64)),
-            }
-        }
-    }
 }

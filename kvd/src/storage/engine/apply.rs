@@ -28,7 +28,9 @@ pub(super) fn merge(
 ) -> Result<(), StoreError> {
     let stored_key = Bytes::from(record::stored_key(key));
     // What makes a copy whole may be no news but for its damage: that has to be looked at.
-    let without_values = |placed: &Placed| placed.before_merge(object).filter(|_| !makes_whole);
+    // A register that is only marked partial is rewritten too, and its outline lacks the request history.
+    let needs_record = makes_whole || (object.is_partial() && key.keyspace().is_linearizable());
+    let without_values = |placed: &Placed| placed.before_merge(object).filter(|_| !needs_record);
     let local = batch.current(store, &stored_key, without_values)?;
     let is_new = local.is_none();
     if is_new && makes_whole {
@@ -150,7 +152,11 @@ pub(super) fn reap(
         {
             // An older proposal must not find the key as if nothing had been.
             let register = Register::of(copy);
-            forget_ballots(store, batch, register.taken().max(register.promised()).time);
+            forget_ballots(store, batch, register.newest_time());
+            if only_tombstone && register.name().is_some() {
+                let fact = lock(&store.ballots).collect(key, register.newest_time());
+                batch.fact(FACT_BALLOTS, fact);
+            }
         }
         batch.remove(stored_key);
     }

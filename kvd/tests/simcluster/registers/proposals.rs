@@ -1,6 +1,7 @@
 //! Whoever has something decided about a key; see `kvd/src/cluster/request/register/decide.rs`.
 
 use super::*;
+use kvd::dynamo::register::change::{self, Applied, Effect, Proposer, Sent};
 use kvd::dynamo::register::round::{Round, Stand};
 
 /// Times a request sets out.
@@ -21,7 +22,7 @@ pub(in super::super) struct Proposal {
     change: Change,
     pub(super) task: Task,
     tries: u8,
-    was_sent: bool,
+    sent: Option<Sent>,
     above: Ballot,
     work: Work,
 }
@@ -52,8 +53,8 @@ struct Attempt {
     round: Round,
     promises: Promises,
     is_after_another: bool,
-    /// What was made of the promises; and whether that changes nothing.
-    proposed: Option<(Register, Done, bool)>,
+    /// The proposed state, and the result once it is decided.
+    proposed: Option<(Register, Done)>,
     /// Asked when another fails.
     later: Vec<Uid>,
     /// Waited for though enough have answered.
@@ -76,8 +77,8 @@ impl Sim {
         let looks = change.is_read() && matches!(task, Task::Request(_)) && history.is_settled();
         let parties = self.parties(&history, key, None).filter(|_| looks);
         let work = Work::Look { needed: 0, found: Vec::new(), awaited: BTreeSet::new() };
-        let (above, was_sent) = (Ballot::default(), false);
-        let mut proposal = Proposal { at, key, change, task, tries: 0, was_sent, above, work };
+        let (above, sent) = (Ballot::default(), None);
+        let mut proposal = Proposal { at, key, change, task, tries: 0, sent, above, work };
         let Some(parties) = parties else { return self.decide(proposal) };
         let (id, needed) = (self.id(), parties.write[0].needed.into());
         let awaited = parties.read.iter().copied().collect();
@@ -120,7 +121,8 @@ impl Sim {
         let known: Known = (history.head().id(), parties.sets.clone().into());
         let last = self.nodes[at].registers.last[key].take();
         let wants_all = matches!(it.task, Task::Level(_));
-        let last = last.filter(|last| last.known == known && !wants_all);
+        let is_retry = it.change.attempt == change::Attempt::Retry;
+        let last = last.filter(|last| last.known == known && !wants_all && !is_retry);
         let is_after_another = last.is_some();
         let (ballot, round, promises) = match last {
             Some(last) => {
@@ -231,17 +233,23 @@ impl Sim {
         let Work::Decide(attempt) = &mut proposal.work else { return };
         let wants_all = matches!(proposal.task, Task::Level(_));
         let (there, is_decided) = attempt.round.there();
-        let (next, done) = proposal.change.apply(&there, attempt.ballot, |_| 0);
-        let is_same = next.name() == there.name();
-        if is_same && attempt.is_after_another {
-            return self.again(id, None);
-        }
-        if is_same && (is_decided && !wants_all || there.name().is_none()) {
-            return self.finish(id, &there, &done);
+        // Odd keys stay at the protocol level without request histories. No tombstone is collected.
+        let keeps_history = proposal.key % 2 == 0;
+        let (ballot, sent) = (attempt.ballot, proposal.sent);
+        let proposer = Proposer { ballot, keeps_history, sent, ..Proposer::default() };
+        let Applied { register: next, done, effect } =
+            proposal.change.apply_after(&proposer, &there, |_| 0);
+        match effect {
+            Effect::None if attempt.is_after_another => return self.again(id, None),
+            Effect::None if is_decided && !wants_all || there.is_blank() => {
+                return self.finish(id, &there, &done);
+            }
+            Effect::None | Effect::History => {}
+            Effect::Value => proposal.sent = Some(Sent { after: there.last_request() }),
         }
         let promisers = attempt.round.propose();
         attempt.later.clear();
-        attempt.proposed = Some((next.clone(), done, is_same));
+        attempt.proposed = Some((next.clone(), done));
         attempt.awaited =
             if wants_all { promisers.iter().copied().collect() } else { BTreeSet::new() };
         let ask = Ask::Take { ballot: attempt.ballot, register: next, next: attempt.next };
@@ -255,7 +263,7 @@ impl Sim {
             return;
         };
         let (at, key) = (*at, *key);
-        let (register, done, _) = attempt.proposed.clone().expect("it was proposed");
+        let (register, done) = attempt.proposed.clone().expect("it was proposed");
         let takers = attempt.round.takers();
         let promises = attempt.promises.iter().filter(|(uid, _)| takers.contains(uid));
         let last = Last {
@@ -292,11 +300,9 @@ impl Sim {
         let Some(mut proposal) = self.proposals.remove(&id) else { return };
         let at = proposal.at;
         if let Work::Decide(attempt) = &proposal.work {
-            proposal.was_sent |= attempt.proposed.as_ref().is_some_and(|it| !it.2);
             proposal.above = attempt.round.above().max(attempt.ballot);
             proposal.tries -= u8::from(attempt.is_after_another);
         }
-        proposal.change.is_retry |= proposal.was_sent;
         if let Some(with) = stale {
             self.exchange(at, with);
         }
@@ -305,12 +311,11 @@ impl Sim {
 
     fn give_up_request(&mut self, it: &Proposal) {
         let Task::Request(number) = it.task else { return };
-        let was_sent = it.was_sent
-            || matches!(&it.work, Work::Decide(it) if it.proposed.as_ref().is_some_and(|it| !it.2));
+        let was_sent = it.sent.is_some();
         self.note(|_| format!("request {number} fails; it was sent: {was_sent}"));
         let request = &mut self.requests[number];
         // Of one that was tried before nobody knows what comes of that.
-        request.is_void = !was_sent && !request.change.is_retry;
+        request.is_void = !was_sent && request.change.attempt == change::Attempt::First;
     }
 
     /// Somebody who is silent is taken for dead, or a request for too late.

@@ -10,10 +10,11 @@ use crate::cluster::replica::decide::{Promises, Told, ask};
 use crate::cluster::replica::{is_of_layout, merge_here, merge_on};
 use crate::cluster::request::hedge_after;
 use crate::cluster::request::rank;
+use crate::dynamo::feature::Feature;
 use crate::dynamo::key::Key;
-use crate::dynamo::node::{RequestId, Uid};
+use crate::dynamo::node::Uid;
 use crate::dynamo::preference::{self, Parties};
-use crate::dynamo::register::change::{Change, Done};
+use crate::dynamo::register::change::{self, Applied, Change, Done, Effect, Proposer, Sent};
 use crate::dynamo::register::round::{Round, Stand};
 use crate::dynamo::register::{Ask, Ballot, Refused, Register};
 use crate::errors::{self, Failure, Unmet};
@@ -42,11 +43,24 @@ pub(super) struct Decided {
 }
 
 /// Who has to agree.
+#[derive(Clone, Copy)]
 pub(super) enum Wanted {
     /// A majority.
     Majority,
+    /// This many replicas, which is more than a majority.
+    AtLeast(u8),
     /// All that answer: what one of them lacks is to be there.
     All,
+}
+
+impl Wanted {
+    /// The quorum size, if the request raises it.
+    pub(super) fn quorum(self) -> Option<u8> {
+        match self {
+            Self::AtLeast(replicas) => Some(replicas),
+            Self::Majority | Self::All => None,
+        }
+    }
 }
 
 /// Decides about a key, in as many rounds as it takes.
@@ -54,20 +68,22 @@ pub(super) async fn decide(
     node: &Arc<Node>,
     turn: &mut Turn<'_>,
     key: &Key,
-    mut change: Change,
+    change: Change,
     wanted: Wanted,
     (started, until): (Instant, Instant),
 ) -> Result<Decided, Failure> {
     let (mut above, mut pause) = (Ballot::default(), Duration::from_millis(1));
-    let (mut was_sent, mut sent_after) = (false, None);
+    let mut sent = None;
     loop {
         let cluster = node.cluster()?;
-        let parties = preference::parties(&cluster.history, key.keyspace(), key.token(), None);
+        let (keyspace, token) = (key.keyspace(), key.token());
+        let parties = preference::parties(&cluster.history, keyspace, token, wanted.quorum());
         let parties = parties.ok_or_else(errors::layout_stale)?;
         let known = Known { newest: cluster.layout.id(), sets: parties.sets.clone().into() };
         let last = turn.take().filter(|last| last.key == *key && last.known == known);
-        let last = last.filter(|_| matches!(wanted, Wanted::Majority));
-        let next = |above| Ballot::above(above, clock::now_ms(), clock::random_u64());
+        // A client's retry needs fresh promises, because they report collected tombstones.
+        let is_retry = change.attempt == change::Attempt::Retry;
+        let last = last.filter(|_| matches!(wanted, Wanted::Majority) && !is_retry);
         let is_after_another = last.is_some();
         let (ballot, round, promises) = match last {
             Some(last) => {
@@ -75,7 +91,10 @@ pub(super) async fn decide(
                 let round = Round::after(parties.write.clone(), &takers, &last.decided);
                 (last.next, round, last.promises.clone())
             }
-            None => (next(above), Round::new(parties.write.clone()), Promises::new()),
+            None => {
+                let ballot = Ballot::above(above, clock::now_ms(), clock::random_u64());
+                (ballot, Round::new(parties.write.clone()), Promises::new())
+            }
         };
         let mut attempt = Attempt {
             node,
@@ -84,23 +103,19 @@ pub(super) async fn decide(
             known: &known,
             parties: &parties,
             ballot,
-            next: next(ballot),
+            next: ballot,
+            collected: 0,
             round,
             promises,
             failed: BTreeMap::new(),
             stale: None,
             until,
         };
-        match attempt.run(&change, &wanted, &mut sent_after).await {
-            Ok(decided) => {
-                **turn = attempt.last(&decided).map(Box::new);
-                attempt.tell(&decided);
-                return Ok(decided);
-            }
-            Err(sent) => was_sent |= sent,
+        if let Some(decided) = attempt.run(&change, wanted, &mut sent).await {
+            **turn = attempt.last(&decided).map(Box::new);
+            attempt.tell(&decided);
+            return Ok(decided);
         }
-        // It may have been decided all the same, by whoever goes on with what was taken.
-        change.is_retry |= was_sent;
         above = attempt.round.above().max(ballot);
         if is_after_another && attempt.stale.is_none() && clock::now() < until {
             continue; // it has not been asked yet what there is
@@ -109,7 +124,7 @@ pub(super) async fn decide(
         match attempt.stale {
             Some(with) if !is_late => catch_up(node, &cluster, Some(with)).await,
             _ if is_late || attempt.is_hopeless() => {
-                return Err(attempt.unmet(&change, was_sent, started));
+                return Err(attempt.unmet(&change, wanted, sent.is_some(), started));
             }
             _ => {}
         }
@@ -129,6 +144,8 @@ struct Attempt<'a> {
     ballot: Ballot,
     /// What is to be promised with what is taken.
     next: Ballot,
+    /// See [`Proposer::collected`].
+    collected: u64,
     round: Round,
     promises: Promises,
     failed: BTreeMap<Uid, String>,
@@ -140,49 +157,56 @@ struct Attempt<'a> {
 type Answered = (Uid, Result<Result<Told, Refused>, CallError>);
 
 impl Attempt<'_> {
-    /// What was decided; or else whether anything was sent that somebody may have taken. `sent_after`: the
-    /// request that the change was last proposed to follow.
+    /// Runs the round and returns the decision, if it reached one. Sets `sent` before it proposes a new
+    /// value, because another proposer may complete that proposal even if this round fails.
     async fn run(
         &mut self,
         change: &Change,
-        wanted: &Wanted,
-        sent_after: &mut Option<RequestId>,
-    ) -> Result<Decided, bool> {
+        wanted: Wanted,
+        sent: &mut Option<Sent>,
+    ) -> Option<Decided> {
         let all = matches!(wanted, Wanted::All);
         let was_promised = !self.promises.is_empty();
         if !was_promised {
             let mut homes = self.parties.homes.clone();
             homes.sort_by_cached_key(|uid| rank(self.node, self.cluster, *uid, Peer::write_us));
             if !self.ask_all(homes, Ask::Promise(self.ballot), all).await {
-                return Err(false);
+                return None;
             }
         }
         let (there, is_decided) = self.round.there();
+        let proposer = Proposer {
+            ballot: self.ballot,
+            now_ms: clock::now_ms(),
+            keeps_history: self.node.has_feature(Feature::RequestHistory),
+            collected: self.collected,
+            sent: *sent,
+        };
         let checksum = |value: &[u8]| value_checksum(self.key.bytes(), Some(value));
-        let (next, done) = change.apply_after(*sent_after, &there, self.ballot, checksum);
-        let is_same = next.name() == there.name();
-        if is_same && was_promised {
-            return Err(false); // whether somebody else has come in between shows only who asks
-        }
-        if is_same && (is_decided && !all || there.name().is_none()) {
-            let has = |uid: &Uid| self.round.has_taken(*uid, there.taken());
-            let holders: Vec<Uid> = self.promises.keys().copied().filter(has).collect();
-            let behind = self.homes_without(&holders);
-            return Ok(Decided { register: there, done, holders, behind });
-        }
-        if !is_same {
-            *sent_after = there.last_request();
+        let Applied { register, done, effect } = change.apply_after(&proposer, &there, checksum);
+        match effect {
+            // Only fresh promises show whether another proposer has changed the register.
+            Effect::None if was_promised => return None,
+            Effect::None if is_decided && !all || there.is_blank() => {
+                let has = |uid: &Uid| self.round.has_taken(*uid, there.taken());
+                let holders: Vec<Uid> = self.promises.keys().copied().filter(has).collect();
+                let behind = self.homes_without(&holders);
+                return Some(Decided { register: there, done, holders, behind });
+            }
+            Effect::None | Effect::History => {}
+            Effect::Value => *sent = Some(Sent { after: there.last_request() }),
         }
         let promisers = self.round.propose();
         let behind = self.homes_without(&promisers);
-        let take = Ask::Take { ballot: self.ballot, register: next.clone(), next: self.next };
-        match self.ask_all(promisers, take, all).await {
-            true => {
-                let holders = self.round.takers().iter().copied().collect();
-                Ok(Decided { register: next, done, holders, behind })
-            }
-            false => Err(!is_same),
+        // Above the new version too, so that revisions increase whichever release writes next.
+        let newest = Ballot { time: register.newest_time(), ..self.ballot };
+        self.next = Ballot::above(newest, proposer.now_ms, clock::random_u64());
+        let take = Ask::Take { ballot: self.ballot, register: register.clone(), next: self.next };
+        if !self.ask_all(promisers, take, all).await {
+            return None;
         }
+        let holders = self.round.takers().iter().copied().collect();
+        Some(Decided { register, done, holders, behind })
     }
 
     fn homes_without(&self, these: &[Uid]) -> Vec<Uid> {
@@ -196,7 +220,7 @@ impl Attempt<'_> {
             *uid == self.node.uid || self.cluster.peers.get(uid).is_some_and(|it| it.is_usable())
         };
         let behind: Vec<Uid> = decided.behind.iter().copied().filter(is_up).collect();
-        if behind.is_empty() || decided.register.name().is_none() {
+        if behind.is_empty() || decided.register.is_blank() {
             return;
         }
         let (node, cluster) = (Arc::clone(self.node), Arc::clone(self.cluster));
@@ -290,7 +314,8 @@ impl Attempt<'_> {
     fn hear(&mut self, (from, answer): Answered, is_take: bool) -> Stand {
         match answer {
             Ok(Ok(_)) if is_take => self.round.take(from),
-            Ok(Ok(Told { register, starts })) => {
+            Ok(Ok(Told { register, starts, collected })) => {
+                self.collected = self.collected.max(collected);
                 self.promises.insert(from, starts);
                 self.round.promise(from, register)
             }
@@ -314,7 +339,7 @@ impl Attempt<'_> {
         self.stale.is_none() && self.parties.write.iter().any(few)
     }
 
-    fn unmet(&self, change: &Change, was_sent: bool, started: Instant) -> Failure {
+    fn unmet(&self, change: &Change, wanted: Wanted, was_sent: bool, started: Instant) -> Failure {
         use replica_answer::Verdict;
         let replica = |uid: &Uid| {
             let error = self.failed.get(uid).cloned().unwrap_or_default();
@@ -331,10 +356,15 @@ impl Attempt<'_> {
             (false, true) => ("write", Some(Outcome::Unknown)),
             (false, false) => ("write", Some(Outcome::NotApplied)),
         };
+        let quorum = match wanted {
+            Wanted::AtLeast(_) if change.is_read() => "R",
+            Wanted::AtLeast(_) => "W",
+            Wanted::Majority | Wanted::All => "a majority",
+        };
         errors::quorum_unmet(Unmet {
             verb,
             key: self.key.bytes(),
-            quorum: ("a majority", self.parties.write[0].needed),
+            quorum: (quorum, self.parties.write[0].needed),
             acks: self.cluster.names_of(self.promises.keys()),
             replicas: self.parties.homes.iter().map(replica).collect(),
             waited_ms: started.elapsed().as_millis(),

@@ -2,6 +2,9 @@
 //! time: so they do not get in each other's way. Who takes over when it is gone needs nobody's leave.
 
 mod decide;
+mod write;
+
+pub use write::{Write, union_of_contexts};
 
 use super::hedge_after;
 use super::value;
@@ -13,11 +16,10 @@ use crate::cluster::node::{Cluster, Node, deadline};
 use crate::cluster::replica::decide::{encoded, register};
 use crate::cluster::replica::read_copy;
 use crate::dynamo::key::Key;
-use crate::dynamo::layout::Keyspace;
 use crate::dynamo::node::{RequestId, Uid};
 use crate::dynamo::object::Record;
 use crate::dynamo::preference::{self, Parties};
-use crate::dynamo::register::change::{Change, Condition, Done, What, end_after, ttl_of};
+use crate::dynamo::register::change::{Attempt, Change, Condition, Done, What, ttl_of};
 use crate::dynamo::register::{Ballot, Register};
 use crate::dynamo::value::Value;
 use crate::dynamo::version::{Clock, Dot};
@@ -27,9 +29,8 @@ use bytes::Bytes;
 use decide::{Decided, Wanted, decide};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use proto::v1::{
-    self, AddRequest, CoordinateCall, DecideAnswer, DecideCall, DeleteRequest, GetReply,
-    GetRequest, OnlyIf, Outcome, PutRequest, Quorum, Sibling, WriteReply, answer, call,
-    coordinate_call,
+    self, DecideAnswer, DecideCall, GetReply, GetRequest, Outcome, Quorum, ReplicaAnswer, Sibling,
+    WriteReply, answer, call, replica_answer,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -41,125 +42,6 @@ const TOLD_BYTES_MAX: usize = 1024;
 /// Whoever is asked to see to a request has so much of the time for it: the rest is for others.
 const SHARE_OF_ONE: u32 = 2;
 
-/// What a client wants changed.
-#[derive(Clone, Debug)]
-pub enum Write {
-    /// A value there.
-    Put(PutRequest),
-    /// None there.
-    Delete(DeleteRequest),
-    /// A number greater.
-    Add(AddRequest),
-}
-
-impl Write {
-    fn keyspace(&self) -> &str {
-        match self {
-            Self::Put(it) => &it.keyspace,
-            Self::Delete(it) => &it.keyspace,
-            Self::Add(it) => &it.keyspace,
-        }
-    }
-
-    fn key(&self) -> &Bytes {
-        match self {
-            Self::Put(it) => &it.key,
-            Self::Delete(it) => &it.key,
-            Self::Add(it) => &it.key,
-        }
-    }
-
-    fn timeout_ms(&self) -> u32 {
-        match self {
-            Self::Put(it) => it.timeout_ms,
-            Self::Delete(it) => it.timeout_ms,
-            Self::Add(it) => it.timeout_ms,
-        }
-    }
-
-    fn context(&self) -> Bytes {
-        match self {
-            Self::Put(it) => it.context.clone(),
-            Self::Delete(it) => it.context.clone(),
-            Self::Add(_) => Bytes::new(),
-        }
-    }
-
-    /// Names it, if it has no name yet: so it is the same however often it is sent.
-    fn settle_id(&mut self) -> Result<RequestId, Failure> {
-        let id = match self {
-            Self::Put(it) => &mut it.request_id,
-            Self::Delete(it) => &mut it.request_id,
-            Self::Add(it) => &mut it.request_id,
-        };
-        if id.is_empty() {
-            *id = clock::random_u128().to_be_bytes().to_vec().into();
-        }
-        RequestId::from_slice(id).ok_or_else(|| {
-            errors::argument("the request id is not allowed", "it has 16 bytes, or none")
-        })
-    }
-
-    fn forwarded(&self, timeout: Duration, is_retry: bool) -> CoordinateCall {
-        use coordinate_call::Write as Sent;
-        let timeout_ms = timeout.as_millis().max(1) as u32;
-        let write = match self.clone() {
-            Self::Put(it) => {
-                Sent::Put(PutRequest { timeout_ms, retry: it.retry || is_retry, ..it })
-            }
-            Self::Delete(it) => {
-                Sent::Delete(DeleteRequest { timeout_ms, retry: it.retry || is_retry, ..it })
-            }
-            Self::Add(it) => {
-                Sent::Add(AddRequest { timeout_ms, retry: it.retry || is_retry, ..it })
-            }
-        };
-        CoordinateCall { write: Some(write), ..CoordinateCall::default() }
-    }
-
-    async fn change(
-        &self,
-        (cluster, keyspace): (&Cluster, &Keyspace),
-        key: &Key,
-        request: RequestId,
-        until: Instant,
-    ) -> Result<Change, Failure> {
-        let condition = |only_if: i32, context: &Bytes| match OnlyIf::try_from(only_if) {
-            Ok(OnlyIf::Unspecified) if context.is_empty() => Ok(Condition::None),
-            Ok(OnlyIf::Absent) => Ok(Condition::Absent),
-            // Who says what it has seen wants nothing else replaced.
-            Ok(OnlyIf::Unspecified | OnlyIf::Unchanged) => {
-                let seen = cluster.sealer.open(key, context);
-                Ok(Condition::Unchanged(seen.map_err(|error| errors::context(&error))?))
-            }
-            Err(_) => Err(errors::argument("the condition is unknown", "a newer client sent it")),
-        };
-        let nothing =
-            |checksum| Record { value: None, request, checksum, rank: None, ends_ms: None };
-        let (is_retry, condition, what) = match self {
-            Self::Put(it) => {
-                if it.value.len() > keyspace.value_bytes_max as usize {
-                    let most = keyspace.value_bytes_max;
-                    return Err(errors::value_too_large(it.value.len(), most, &keyspace.name));
-                }
-                let ttl_ms = keyspace.ttl_of(it.ttl_ms);
-                let ttl_ms = ttl_ms.ok_or_else(|| errors::ttl_too_long(keyspace))?;
-                let checksum = value_checksum(key.bytes(), Some(&it.value));
-                let value = value::keep(keyspace.compression, it.value.clone(), until).await?;
-                let ends_ms = (ttl_ms > 0).then(|| end_after(ttl_ms));
-                let record = Record { value: Some(value), ends_ms, ..nothing(checksum) };
-                (it.retry, condition(it.only_if, &it.context)?, What::This(record))
-            }
-            Self::Delete(it) => {
-                let record = nothing(value_checksum(key.bytes(), None));
-                (it.retry, condition(it.only_if, &it.context)?, What::This(record))
-            }
-            Self::Add(it) => (it.retry, Condition::None, What::More(it.by)),
-        };
-        Ok(Change { request, is_retry, condition, what })
-    }
-}
-
 /// Makes a client's write, or sees to it that another replica does. One that was forwarded is made here.
 pub async fn write(
     node: &Arc<Node>,
@@ -169,7 +51,11 @@ pub async fn write(
 ) -> Result<WriteReply, Failure> {
     let request = write.settle_id()?;
     write_somewhere(node, (&write, request), may_forward, started).await.map_err(|failure| {
-        errors::to_be_repeated(failure, write.context(), request.to_bytes().to_vec().into())
+        errors::to_be_repeated(
+            failure,
+            write.retry_context(node),
+            request.to_bytes().to_vec().into(),
+        )
     })
 }
 
@@ -186,12 +72,12 @@ async fn write_somewhere(
         return Err(errors::not_linearizable(&keyspace.name));
     }
     let key = Key::new(keyspace.id(), write.key().clone()).map_err(|error| errors::key(&error))?;
-    let mut is_in_doubt = false;
-    let mut change = write.change((&cluster, &keyspace), &key, request, until).await?;
+    let (wanted, mut is_in_doubt) = (write.quorum(&keyspace)?, false);
+    let mut change = write.change((node, &cluster, &keyspace), &key, request, until).await?;
     if may_forward && let Some(on) = first_up(node, &cluster, &key) {
         let peer = cluster.peers.get(&on).ok_or_else(errors::layout_stale)?;
         let patience = until.saturating_duration_since(clock::now()) / SHARE_OF_ONE;
-        let body = call::Body::Coordinate(Box::new(write.forwarded(patience, change.is_retry)));
+        let body = call::Body::Coordinate(Box::new(write.forwarded(patience)));
         let bytes = write.key().len() + change.bytes();
         match peer.call(body, bytes, clock::now() + patience).await {
             Ok(answer::Body::Coordinate(reply)) => return Ok(*reply),
@@ -203,17 +89,20 @@ async fn write_somewhere(
         }
     }
     // If it was made there, here it finds itself. If it fails here, it may yet be made there.
-    change.is_retry |= is_in_doubt;
+    if is_in_doubt {
+        change.attempt = change.attempt.max(Attempt::Failover);
+    }
     let decided = async {
         let mut turn = turn(node, &key, until).await?;
-        decide(node, &mut turn, &key, change, Wanted::Majority, (started, until)).await
+        decide(node, &mut turn, &key, change, wanted, (started, until)).await
     };
     let in_doubt = |failure| if is_in_doubt { errors::in_doubt(failure) } else { failure };
     let decided = decided.await.map_err(in_doubt)?;
-    if is_in_doubt && decided.done.leaves_other_tries_open() {
+    // Without a history the refusal is not recorded, so the forwarded attempt may still be applied.
+    if is_in_doubt && decided.done.is_refusal() && !decided.register.has_history() {
         return Err(errors::still_held(key.bytes()));
     }
-    reply(&cluster, &key, decided, node)
+    reply((node, &cluster), &key, decided, (wanted, write.explain()))
 }
 
 /// Whether what one replica refused another may take.
@@ -233,7 +122,7 @@ async fn turn<'a>(node: &'a Node, key: &Key, until: Instant) -> Result<Turn<'a>,
 
 /// The replica that sees to a key, if that is another node.
 fn first_up(node: &Node, cluster: &Cluster, key: &Key) -> Option<Uid> {
-    let parties = parties(cluster, key).ok()?;
+    let parties = parties(cluster, key, Wanted::Majority).ok()?;
     let is_up = |uid: &&Uid| {
         let peer = cluster.peers.get(uid);
         match **uid == node.uid {
@@ -246,54 +135,76 @@ fn first_up(node: &Node, cluster: &Cluster, key: &Key) -> Option<Uid> {
     parties.homes.iter().find(is_up).copied().filter(|uid| *uid != node.uid)
 }
 
-fn parties(cluster: &Cluster, key: &Key) -> Result<Parties, Failure> {
-    let parties = preference::parties(&cluster.history, key.keyspace(), key.token(), None);
+fn parties(cluster: &Cluster, key: &Key, wanted: Wanted) -> Result<Parties, Failure> {
+    let parties =
+        preference::parties(&cluster.history, key.keyspace(), key.token(), wanted.quorum());
     parties.ok_or_else(errors::layout_stale)
 }
 
 fn reply(
-    cluster: &Cluster,
+    (node, cluster): (&Node, &Cluster),
     key: &Key,
     decided: Decided,
-    node: &Node,
+    (wanted, explain): (Wanted, bool),
 ) -> Result<WriteReply, Failure> {
     let Decided { register, done, holders, .. } = decided;
-    let name = match done {
-        Done::Written(name) => Some(name),
-        Done::Read => register.name(),
+    let (name, number) = match done {
+        Done::Written(name) => (Some(name), 0),
+        Done::Added(name, sum) => (Some(name), sum),
+        Done::Read => (register.name(), 0),
         Done::Otherwise => {
             return Err(errors::condition_failed(key.bytes(), current(cluster, key, &register)?));
         }
         Done::NoNumber => return Err(errors::not_a_number(key.bytes())),
         Done::Forgotten => return Err(errors::forgotten(key.bytes())),
+        Done::Fenced => return Err(errors::fenced(key.bytes())),
     };
-    let number = crate::dynamo::register::change::number(&register);
+    let context = if name == register.name() { register.context() } else { Clock::of_dots(name) };
+    // The write is decided, so a concurrent layout change must not turn it into an error.
+    let quorum = parties(cluster, key, wanted).map(|parties| quorum(&parties, cluster, &holders));
+    let quorum = quorum.unwrap_or_default();
     Ok(WriteReply {
-        context: name.map(|name| seal(cluster, key, name)).unwrap_or_default(),
+        context: seal(cluster, key, &context),
         dot: name.map(super::wire_dot),
-        quorum: Some(quorum(cluster, key, &holders)?),
+        replicas: explanation(&quorum, replica_answer::Verdict::Acked, explain),
+        quorum: Some(quorum),
         siblings: register.value().is_some().into(),
         coordinator: cluster.name_of(node.uid),
-        number: number.unwrap_or_default(),
+        number,
         revision: name.map_or(0, |name| name.counter.0),
         ..WriteReply::default()
     })
 }
 
-fn quorum(cluster: &Cluster, key: &Key, holders: &[Uid]) -> Result<Quorum, Failure> {
-    let parties = parties(cluster, key)?;
+fn quorum(parties: &Parties, cluster: &Cluster, holders: &[Uid]) -> Quorum {
     let missing = parties.homes.iter().filter(|uid| !holders.contains(uid));
-    Ok(Quorum {
+    Quorum {
         n: parties.homes.len() as u32,
         needed: parties.write[0].needed.into(),
         replied: cluster.names_of(holders),
         missing: cluster.names_of(missing),
         ..Quorum::default()
-    })
+    }
 }
 
-fn seal(cluster: &Cluster, key: &Key, name: Dot) -> Bytes {
-    cluster.sealer.seal(key, &Clock::of_dots([name])).into()
+/// The status of each replica, if the client requested it. `verdict` describes those in the quorum.
+fn explanation(
+    quorum: &Quorum,
+    verdict: replica_answer::Verdict,
+    explain: bool,
+) -> Vec<ReplicaAnswer> {
+    let replied = quorum.replied.iter().map(|node| (node, verdict));
+    let others = quorum.missing.iter().map(|node| (node, replica_answer::Verdict::NotAsked));
+    let answer = |(node, verdict): (&String, replica_answer::Verdict)| ReplicaAnswer {
+        node: node.clone(),
+        verdict: verdict.into(),
+        ..ReplicaAnswer::default()
+    };
+    replied.chain(others).filter(|_| explain).map(answer).collect()
+}
+
+fn seal(cluster: &Cluster, key: &Key, seen: &Clock) -> Bytes {
+    cluster.sealer.seal(key, seen).into()
 }
 
 /// The value of a register as a client sees it; its bytes are for the caller to add.
@@ -305,7 +216,7 @@ pub(super) fn sibling(cluster: &Cluster, key: &Key, register: &Register) -> Opti
         dot: Some(super::wire_dot(name)),
         written_at_ms,
         checksum: record.checksum,
-        context: seal(cluster, key, name),
+        context: seal(cluster, key, &register.context()),
         expires_at_ms: ttl_of(record).map_or(0, |ttl_ms| written_at_ms + ttl_ms),
         size: record.value.as_ref().map_or(0, Value::length) as u64,
         revision: name.counter.0,
@@ -331,7 +242,8 @@ pub async fn get(
     let cluster = node.cluster()?;
     let keyspace = cluster.keyspace(&request.keyspace)?;
     let key = Key::new(keyspace.id(), request.key).map_err(|error| errors::key(&error))?;
-    let (register, holders) = read(node, &cluster, &key, (started, until)).await?;
+    let wanted = write::quorum(keyspace, "R", request.r)?;
+    let (register, holders) = read(node, &cluster, (&key, wanted), (started, until)).await?;
     let mut siblings = Vec::from_iter(sibling(&cluster, &key, &register));
     if let (Some(shown), Some(record), false) =
         (siblings.first_mut(), register.value(), request.without_values)
@@ -339,26 +251,39 @@ pub async fn get(
         let values = value::show(&key, vec![record.clone()], until).await?;
         shown.value = values.into_iter().next().unwrap_or_default();
     }
+    let quorum = quorum(&parties(&cluster, &key, wanted)?, &cluster, &holders);
     Ok(GetReply {
         siblings,
-        context: register.name().map(|name| seal(&cluster, &key, name)).unwrap_or_default(),
-        quorum: Some(quorum(&cluster, &key, &holders)?),
-        replicas: Vec::new(),
+        // Never empty: a write without a context is unconditional.
+        context: seal(&cluster, &key, &register.context()),
+        replicas: explanation(&quorum, replica_answer::Verdict::Match, request.explain),
+        quorum: Some(quorum),
         coordinator: cluster.name_of(node.uid),
     })
 }
 
-/// What is decided. If a majority has the same that is it, and nothing has to be written.
-pub(super) async fn read(
+/// The decided state of a key, for a listing.
+pub(super) async fn decided(
     node: &Arc<Node>,
     cluster: &Arc<Cluster>,
     key: &Key,
+    times: (Instant, Instant),
+) -> Result<Register, Failure> {
+    Ok(read(node, cluster, (key, Wanted::Majority), times).await?.0)
+}
+
+/// What is decided. If a majority has the same that is it, and nothing has to be written.
+async fn read(
+    node: &Arc<Node>,
+    cluster: &Arc<Cluster>,
+    (key, wanted): (&Key, Wanted),
     (started, until): (Instant, Instant),
 ) -> Result<(Register, Vec<Uid>), Failure> {
-    if let Some(found) = agreed(node, cluster, key, until).await {
+    if let Some(found) = agreed(node, cluster, (key, wanted), until).await {
         return Ok(found);
     }
-    if let Some(on) = first_up(node, cluster, key)
+    if wanted.quorum().is_none()
+        && let Some(on) = first_up(node, cluster, key)
         && let Some(peer) = cluster.peers.get(&on)
     {
         let patience = until.saturating_duration_since(clock::now()) / SHARE_OF_ONE;
@@ -370,8 +295,7 @@ pub(super) async fn read(
         }
     }
     let mut turn = turn(node, key, until).await.map_err(errors::of_a_read)?;
-    let decided =
-        decide(node, &mut turn, key, Change::read(), Wanted::Majority, (started, until)).await?;
+    let decided = decide(node, &mut turn, key, Change::read(), wanted, (started, until)).await?;
     Ok((decided.register, decided.holders))
 }
 
@@ -380,10 +304,10 @@ pub(super) async fn read(
 async fn agreed(
     node: &Arc<Node>,
     cluster: &Arc<Cluster>,
-    key: &Key,
+    (key, wanted): (&Key, Wanted),
     until: Instant,
 ) -> Option<(Register, Vec<Uid>)> {
-    let parties = parties(cluster, key).ok()?;
+    let parties = parties(cluster, key, wanted).ok()?;
     if !cluster.history.is_settled() {
         return None;
     }
@@ -460,7 +384,8 @@ pub async fn end(node: &Arc<Node>, key: &Key, name: Dot, until: Instant) -> Resu
     let checksum = value_checksum(key.bytes(), None);
     let nothing = Record { value: None, request, checksum, rank: None, ends_ms: None };
     let condition = Condition::Unchanged(Clock::of_dots([name]));
-    let change = Change { request, is_retry: false, condition, what: What::This(nothing) };
+    let change =
+        Change { request, attempt: Attempt::First, condition, what: What::Expire(nothing) };
     let mut turn = turn(node, key, until).await?;
     decide(node, &mut turn, key, change, Wanted::Majority, (started, until)).await.map(drop)
 }
