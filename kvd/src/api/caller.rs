@@ -30,6 +30,17 @@ pub(super) fn check<T>(
     node.security.access.load().check(name(request), right, keyspace).map_err(refused)
 }
 
+/// Like [`check`], for an HTTP request.
+pub(super) fn check_http(
+    node: &Node,
+    from: &Extensions,
+    right: Right,
+    keyspace: &str,
+) -> Result<(), Failure> {
+    let name = session(from).and_then(|session| session.name());
+    node.security.access.load().check(name, right, keyspace)
+}
+
 /// The same of a change of the cluster.
 pub(super) fn check_admin<T>(node: &Node, request: &Request<T>) -> Result<(), Status> {
     node.security.access.load().check_admin(name(request)).map_err(refused)

@@ -1,22 +1,28 @@
 //! Many keys at once over HTTP: `POST /v1/kv/KEYSPACE`, a JSON document for each.
 
+use super::headers::{Operation, Options};
 use super::kv::{bytes, line, read_whole};
 use super::query::Parameters;
+use crate::access::Right;
+use crate::api::caller::check_http;
 use crate::api::client;
 use crate::api::daemon::Daemon;
-use crate::door::protocol::to_json;
+use crate::cluster::request::batch::KEYS_MAX;
+use crate::door::protocol::{Protocol, to_json};
+use crate::dynamo::quorum::Quorum;
 use crate::errors::{self, Failure};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use http::request::Parts;
-use http::{HeaderName, Response};
+use http::{HeaderName, Response, StatusCode};
 use proto::v1::{
     ErrorDetail, GetManyRequest, PutManyRequest, PutRequest, ScanItem, get_outcome, put_outcome,
 };
 use proto::{context, ttl};
 use serde::Deserialize;
 use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
 use std::sync::Arc;
 use tonic::body::Body;
 
@@ -38,6 +44,9 @@ struct Item {
     ttl: Option<String>,
 }
 
+/// The `what` of the error that is sent with status 413.
+const TOO_LARGE: &str = "the batch is too large";
+
 enum Ask {
     Get(Bytes),
     Put(PutRequest),
@@ -49,13 +58,33 @@ pub(super) async fn answer(
     body: Body,
     keyspace: String,
 ) -> Result<Response<Body>, Failure> {
+    match run(daemon, head, body, keyspace).await {
+        // The error code is ARGUMENT_INVALID, as over gRPC, which on its own maps to 400.
+        Err(failure) if failure.what == TOO_LARGE => {
+            let mut response = Protocol::Http.refuse(&failure);
+            *response.status_mut() = StatusCode::PAYLOAD_TOO_LARGE;
+            Ok(response)
+        }
+        outcome => outcome,
+    }
+}
+
+/// Validates the whole request before the first put. After that, errors are reported per document.
+async fn run(
+    daemon: &Arc<Daemon>,
+    head: Parts,
+    body: Body,
+    keyspace: String,
+) -> Result<Response<Body>, Failure> {
     let asked = Parameters::of(head.uri.query(), &["r", "w", "strict", "timeout"])?;
-    let too_large = |_| {
-        let why = format!("it may have {BODY_BYTES_MAX} bytes: send it in parts");
-        errors::argument("the batch is too large", why)
+    let options = Options::of(&head.headers, Operation::Batch)?;
+    let (r, w) = (asked.number("r")?, asked.number("w")?);
+    let (strict, timeout_ms) = (asked.flag("strict")?, asked.timeout_ms()?);
+    let too_large = |limit: String| {
+        errors::argument(TOO_LARGE, format!("the limit is {limit}; send it in parts"))
     };
-    let body = read_whole(&head, body, BODY_BYTES_MAX, too_large).await?;
-    let (w, strict, timeout_ms) = (asked.number("w")?, asked.flag("strict")?, asked.timeout_ms()?);
+    let too_long = |_| too_large(format!("{BODY_BYTES_MAX} bytes"));
+    let body = read_whole(&head, body, BODY_BYTES_MAX, too_long).await?;
     let (mut gets, mut puts, mut places) = (Vec::new(), Vec::new(), Vec::new());
     for (number, item) in items(&body)?.into_iter().enumerate() {
         let wrong = |why: String| {
@@ -69,31 +98,55 @@ pub(super) async fn answer(
             }
             Ask::Put(put) => {
                 places.push((true, puts.len()));
-                puts.push(PutRequest { keyspace: keyspace.clone(), w, strict, ..put });
+                puts.push(PutRequest {
+                    keyspace: keyspace.clone(),
+                    w,
+                    strict,
+                    ttl_ms: put.ttl_ms.or(options.ttl_ms),
+                    request_id: request_id(&options.request_id, number),
+                    retry: options.is_retry,
+                    ..put
+                });
             }
         }
     }
+    if gets.len().max(puts.len()) > KEYS_MAX {
+        return Err(too_large(format!("{KEYS_MAX} puts and {KEYS_MAX} gets")));
+    }
+    if !gets.is_empty() {
+        check_http(&daemon.node, &head.extensions, Right::Read, &keyspace)?;
+        let cluster = daemon.node.cluster()?;
+        let settings = cluster.keyspace(&keyspace)?;
+        Quorum::new(settings.n, "R", r, settings.r).map_err(|it| errors::quorum_invalid(&it))?;
+    }
     // Puts first: a get of the same batch sees them.
     let put_keys: Vec<Bytes> = puts.iter().map(|put| put.key.clone()).collect();
-    let puts = match puts.is_empty() {
-        true => Vec::new(),
-        false => {
+    let has_puts = !puts.is_empty();
+    let puts = match has_puts {
+        false => Vec::new(),
+        true => {
             let request = PutManyRequest { puts, timeout_ms };
             client::store_many(daemon, head.extensions.clone(), request).await?.outcomes
         }
     };
-    let got = match gets.is_empty() {
-        true => Vec::new(),
-        false => {
-            let (keys, r) = (gets.clone(), asked.number("r")?);
-            let request = GetManyRequest { keyspace, keys, r, timeout_ms };
-            client::read_many(daemon, &head.extensions, request).await?.outcomes
+    let mut not_read =
+        errors::of_a_read(errors::overloaded("the response has no room for this key"));
+    let mut got = Vec::new();
+    if !gets.is_empty() {
+        let request = GetManyRequest { keyspace, keys: gets.clone(), r, timeout_ms };
+        match client::read_many(daemon, &head.extensions, request).await {
+            Ok(reply) => got = reply.outcomes,
+            Err(failure) if has_puts => not_read = failure,
+            Err(failure) => return Err(failure),
         }
-    };
+    }
     let puts = put_keys.iter().zip(puts).map(|(key, outcome)| match outcome.outcome {
         Some(put_outcome::Outcome::Stored(reply)) => {
             let mut stored = named(key);
             stored["context"] = json!(context::to_text(&reply.context));
+            if reply.revision > 0 {
+                stored["revision"] = json!(reply.revision.to_string());
+            }
             if reply.siblings > 1 {
                 stored["siblings"] = json!(reply.siblings);
             }
@@ -110,11 +163,7 @@ pub(super) async fn answer(
             (line(&ScanItem { key: key.clone(), siblings, context }, false), true)
         }
         Some(get_outcome::Outcome::Failed(failure)) => (failed(key, &failure), false),
-        None => {
-            let what = "there was no room for it in the answer";
-            let not_read = errors::of_a_read(errors::overloaded(what));
-            (failed(key, &not_read), false)
-        }
+        None => (failed(key, &not_read), false),
     });
     let gets: Vec<(Value, bool)> = gets.collect();
     let all = places.into_iter().map(|(is_put, at)| if is_put { &puts[at] } else { &gets[at] });
@@ -128,6 +177,16 @@ pub(super) async fn answer(
         answer.headers_mut().insert(FAILED, failures.into());
     }
     Ok(answer)
+}
+
+/// The request ID of the document at this index, derived from the batch's ID so that a resent batch
+/// repeats the same writes.
+fn request_id(batch: &Bytes, index: usize) -> Bytes {
+    if batch.is_empty() {
+        return Bytes::new();
+    }
+    let hash = Sha256::new().chain_update(batch).chain_update((index as u64).to_be_bytes());
+    Bytes::copy_from_slice(&hash.finalize()[..16])
 }
 
 /// The documents of a body, one after the other: a line each, or as `curl -d @FILE` sends them, without ends

@@ -1,17 +1,25 @@
 //! Keys and values over HTTP: `/v1/kv/KEYSPACE/KEY`.
 
+use super::headers::{Operation, Options, Tags};
 use super::query::{Parameters, Target};
 use super::{batch, not_allowed};
+use crate::access::Right;
+use crate::api::caller::check_http;
 use crate::api::daemon::Daemon;
 use crate::api::kv::followed;
+use crate::cluster::node::Node;
+use crate::cluster::request::register::union_of_contexts;
 use crate::door::memory::AnswerBytes;
-use crate::door::protocol::{CONTEXT, KV_PATH, REQUEST_ID, json_answer};
+use crate::door::protocol::{CONTEXT, KV_PATH, Protocol, json_answer};
 use crate::door::slow::Asked;
+use crate::dynamo::feature::Feature;
+use crate::dynamo::key::Key;
+use crate::dynamo::version::Clock;
 use crate::errors::{self, Failure, key_text};
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use bytes::{Bytes, BytesMut};
-use http::header::{CACHE_CONTROL, CONTENT_LENGTH, CONTENT_TYPE, ETAG, IF_MATCH, IF_NONE_MATCH};
+use http::header::{CACHE_CONTROL, CONTENT_LENGTH, CONTENT_TYPE, ETAG};
 use http::request::Parts;
 use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
@@ -37,12 +45,6 @@ const VALUES: HeaderName = HeaderName::from_static("kvd-values");
 /// In a linearizable keyspace grows with each write of a key.
 const REVISION: HeaderName = HeaderName::from_static("kvd-revision");
 
-/// The same write was sent before, and may have been carried out.
-const RETRY: HeaderName = HeaderName::from_static("kvd-retry");
-
-/// How long a value is to be there.
-const TTL: HeaderName = HeaderName::from_static("kvd-ttl");
-
 /// Until when a value is there, Unix milliseconds.
 const EXPIRES_AT_MS: HeaderName = HeaderName::from_static("kvd-expires-at-ms");
 
@@ -57,9 +59,9 @@ pub(super) async fn answer(
             get(daemon, &head, target.keyspace, key).await
         }
         (&Method::PUT, Some(key)) => put(daemon, &mut head, body, target.keyspace, key).await,
-        (&Method::DELETE, Some(key)) => delete(daemon, &mut head, target.keyspace, key).await,
-        (&Method::PATCH, Some(key)) => touch(daemon, &mut head, target.keyspace, key).await,
-        (&Method::POST, Some(key)) => add(daemon, &mut head, target.keyspace, key).await,
+        (&Method::DELETE, Some(key)) => delete(daemon, &mut head, body, target.keyspace, key).await,
+        (&Method::PATCH, Some(key)) => touch(daemon, &mut head, body, target.keyspace, key).await,
+        (&Method::POST, Some(key)) => add(daemon, &mut head, body, target.keyspace, key).await,
         (_, Some(_)) => Ok(not_allowed("GET, HEAD, PUT, POST, PATCH, DELETE")),
         (&(Method::GET | Method::HEAD), None) => list(daemon, &head, target.keyspace).await,
         (&Method::POST, None) => {
@@ -79,6 +81,7 @@ async fn get(
     key: Bytes,
 ) -> Result<Response<Body>, Failure> {
     let asked = Parameters::of(head.uri.query(), &["r", "timeout"])?;
+    let options = Options::of(&head.headers, Operation::Get)?;
     let request = GetRequest {
         r: asked.number("r")?,
         timeout_ms: asked.timeout_ms()?,
@@ -94,9 +97,19 @@ async fn get(
             let what = format!("there is no key {} in {}", key_text(&key), named(&keyspace));
             json_answer(404, &json!({ "code": "NOT_FOUND", "what": what }))
         }
+        // Conditions apply only to a response that would otherwise succeed (RFC 9110, 13.2.1).
+        [_] if options.if_match.is_some_and(|tags| !tags.matches(&reply.context)) => {
+            Protocol::Http.refuse(&errors::read_condition_failed(&key))
+        }
         [only] => {
-            let mut answer = bytes(only.value.clone(), "application/octet-stream", is_head);
+            let is_cached = options.if_none_match.is_some_and(|tags| tags.matches(&reply.context));
+            let mut answer =
+                bytes(only.value.clone(), "application/octet-stream", is_head || is_cached);
             answer.headers_mut().insert(CONTENT_LENGTH, only.size.into());
+            if is_cached {
+                *answer.status_mut() = StatusCode::NOT_MODIFIED;
+                answer.headers_mut().remove(CONTENT_LENGTH);
+            }
             if only.revision > 0 {
                 answer.headers_mut().insert(REVISION, only.revision.into());
             }
@@ -131,18 +144,19 @@ async fn put(
     key: Bytes,
 ) -> Result<Response<Body>, Failure> {
     let asked = Parameters::of(head.uri.query(), &["w", "strict", "timeout"])?;
-    let (only_if, context) = condition(head)?;
+    let options = Options::of(&head.headers, Operation::Put)?;
+    let (only_if, context) = condition(daemon, head, &options, (&keyspace, &key))?;
     let request = PutRequest {
         only_if: only_if.into(),
-        retry: is_retry(head)?,
+        retry: options.is_retry,
         adds: None,
         w: asked.number("w")?,
         strict: asked.flag("strict")?,
         timeout_ms: asked.timeout_ms()?,
         replace: context.is_none(),
         context: context.unwrap_or_default(),
-        request_id: request_id(head)?,
-        ttl_ms: ttl_ms(head)?,
+        request_id: options.request_id,
+        ttl_ms: options.ttl_ms,
         value: received(daemon, head, body, &keyspace).await?,
         keyspace,
         key,
@@ -154,20 +168,23 @@ async fn put(
 async fn delete(
     daemon: &Daemon,
     head: &mut Parts,
+    body: Body,
     keyspace: String,
     key: Bytes,
 ) -> Result<Response<Body>, Failure> {
     let asked = Parameters::of(head.uri.query(), &["w", "strict", "timeout"])?;
-    let (only_if, context) = condition(head)?;
+    let options = Options::of(&head.headers, Operation::Delete)?;
+    let (only_if, context) = condition(daemon, head, &options, (&keyspace, &key))?;
+    require_no_body(head, body, "DELETE takes no value").await?;
     let request = DeleteRequest {
         only_if: only_if.into(),
-        retry: is_retry(head)?,
+        retry: options.is_retry,
         w: asked.number("w")?,
         strict: asked.flag("strict")?,
         timeout_ms: asked.timeout_ms()?,
         replace: context.is_none(),
         context: context.unwrap_or_default(),
-        request_id: request_id(head)?,
+        request_id: options.request_id,
         keyspace,
         key,
         explain: false,
@@ -179,15 +196,18 @@ async fn delete(
 async fn add(
     daemon: &Daemon,
     head: &mut Parts,
+    body: Body,
     keyspace: String,
     key: Bytes,
 ) -> Result<Response<Body>, Failure> {
     let asked = Parameters::of(head.uri.query(), &["add", "timeout"])?;
+    let Options { request_id, is_retry, .. } = Options::of(&head.headers, Operation::Add)?;
     let by = asked.number::<i64>("add")?.ok_or_else(|| {
         errors::argument("add is missing", "it says how much more there is to be: ?add=1")
     })?;
-    let (timeout_ms, request_id) = (asked.timeout_ms()?, request_id(head)?);
-    let request = AddRequest { keyspace, key, by, timeout_ms, request_id, retry: is_retry(head)? };
+    require_no_body(head, body, "the increment belongs in the query: ?add=1").await?;
+    let timeout_ms = asked.timeout_ms()?;
+    let request = AddRequest { keyspace, key, by, timeout_ms, request_id, retry: is_retry };
     let reply = followed::add(daemon, take(&mut head.extensions), request).await?;
     let mut answer = bytes(reply.number.to_string().into(), "text/plain", false);
     add_context(&mut answer, &reply.context);
@@ -198,16 +218,18 @@ async fn add(
 async fn touch(
     daemon: &Daemon,
     head: &mut Parts,
+    body: Body,
     keyspace: String,
     key: Bytes,
 ) -> Result<Response<Body>, Failure> {
     let asked = Parameters::of(head.uri.query(), &["timeout"])?;
-    let (ttl_ms, timeout_ms) = (ttl_ms(head)?, asked.timeout_ms()?);
+    let Options { ttl_ms, .. } = Options::of(&head.headers, Operation::Touch)?;
     if ttl_ms.is_none() {
         let why = format!("what can be changed is how long the value is there: {}", ttl::WANTED);
         return Err(errors::argument("Kvd-Ttl is missing", why));
     }
-    let request = TouchRequest { keyspace, key, ttl_ms, timeout_ms };
+    require_no_body(head, body, "PATCH changes only the TTL; use PUT to change the value").await?;
+    let request = TouchRequest { keyspace, key, ttl_ms, timeout_ms: asked.timeout_ms()? };
     Ok(written(followed::touch(daemon, take(&mut head.extensions), request).await?))
 }
 
@@ -216,6 +238,7 @@ async fn list(daemon: &Daemon, head: &Parts, keyspace: String) -> Result<Respons
     const KNOWN: [&str; 9] =
         ["prefix", "from", "to", "reverse", "after", "limit", "keys_only", "complete", "timeout"];
     let asked = Parameters::of(head.uri.query(), &KNOWN)?;
+    Options::of(&head.headers, Operation::List)?;
     let cursor = URL_SAFE_NO_PAD.decode(asked.bytes("after")).map_err(|_| {
         errors::argument("after is not allowed", "it has to be what Kvd-Next said with a page")
     })?;
@@ -267,6 +290,9 @@ fn value(sibling: &Sibling, as_text: bool) -> Value {
     });
     if sibling.expires_at_ms > 0 {
         shown["expires_at_ms"] = json!(sibling.expires_at_ms);
+    }
+    if sibling.revision > 0 {
+        shown["revision"] = json!(sibling.revision.to_string());
     }
     match str::from_utf8(&sibling.value) {
         Ok(text) if as_text => shown["value"] = json!(text),
@@ -320,62 +346,62 @@ pub(super) async fn read_whole(
     Ok(value.freeze())
 }
 
-/// When the write is made, and what the client has seen.
-fn condition(head: &Parts) -> Result<(OnlyIf, Option<Bytes>), Failure> {
+async fn require_no_body(head: &Parts, body: Body, why: &str) -> Result<(), Failure> {
+    let refused = |_| errors::argument("a request body is not allowed", why);
+    read_whole(head, body, 0, refused).await.map(drop)
+}
+
+/// The precondition and the context of a put or a delete. `If-Match` and `If-None-Match` take precedence
+/// over `Kvd-Context`, which clients copy from a 504 into every retry.
+fn condition(
+    daemon: &Daemon,
+    head: &Parts,
+    options: &Options,
+    (keyspace, key): (&str, &Bytes),
+) -> Result<(OnlyIf, Option<Bytes>), Failure> {
+    let node = &daemon.node;
+    // First, because the errors below and those of reading the value describe the keyspaces.
+    check_http(node, &head.extensions, Right::Write, keyspace)?;
     let refused = |name: &str, why: &str| errors::argument(&format!("{name} is not allowed"), why);
-    if let Some(none) = head.headers.get(IF_NONE_MATCH) {
-        return match none.as_bytes() {
-            b"*" => Ok((OnlyIf::Absent, None)),
-            _ => Err(refused("If-None-Match", "it has to be *: only if there is no value")),
-        };
+    match (&options.if_match, &options.if_none_match) {
+        (Some(_), Some(_)) => Err(refused("If-Match", "it cannot be combined with If-None-Match")),
+        (None, Some(Tags::Any)) => Ok((OnlyIf::Absent, None)),
+        (None, Some(_)) => Err(refused("If-None-Match", "a write supports only the value *")),
+        (Some(Tags::Any), None) => Ok((OnlyIf::Present, None)),
+        (Some(Tags::Contexts(contexts)), None) => match &contexts[..] {
+            [] => Err(refused("If-Match", "it must be * or the ETag of an earlier response")),
+            [only] => Ok((OnlyIf::Unchanged, Some(only.clone()))),
+            several => {
+                Ok((OnlyIf::Unchanged, Some(union_of_contexts(node, keyspace, key, several)?)))
+            }
+        },
+        (None, None) if options.context.as_ref().is_some_and(Bytes::is_empty) => {
+            empty_context(node, &head.method, keyspace, key)
+        }
+        (None, None) => Ok((OnlyIf::Unspecified, options.context.clone())),
     }
-    let Some(tag) = head.headers.get(IF_MATCH) else {
-        return Ok((OnlyIf::Unspecified, context_of(head)?));
+}
+
+/// Translates the empty context. Over HTTP it means that the client has seen no value, so the write must
+/// not replace one. In the gRPC request it would mean that the client sent no context.
+fn empty_context(
+    node: &Node,
+    method: &Method,
+    keyspace: &str,
+    key: &Bytes,
+) -> Result<(OnlyIf, Option<Bytes>), Failure> {
+    let cluster = node.cluster()?;
+    let keyspace = cluster.keyspace(keyspace)?;
+    let is_sealed = match keyspace.is_linearizable() {
+        // Older releases return the empty context for the retry of an unconditional write.
+        true => node.has_feature(Feature::RequestHistory),
+        false => method == Method::DELETE,
     };
-    let context = tag.to_str().ok().and_then(|tag| context::from_text(tag.trim_matches('"')));
-    let wrong = || refused("If-Match", "it has to be the ETag of an answer");
-    Ok((OnlyIf::Unchanged, Some(context.ok_or_else(wrong)?)))
-}
-
-/// What the client has seen; `None`: it does not say.
-fn context_of(head: &Parts) -> Result<Option<Bytes>, Failure> {
-    let Some(given) = head.headers.get(CONTEXT) else { return Ok(None) };
-    let context = given.to_str().ok().and_then(context::from_text);
-    context.map(Some).ok_or_else(|| {
-        errors::argument("Kvd-Context is not allowed", "it has to be what came with an answer")
-    })
-}
-
-/// 16 bytes in hex, with dashes or without.
-fn request_id(head: &Parts) -> Result<Bytes, Failure> {
-    let Some(given) = head.headers.get(REQUEST_ID) else { return Ok(Bytes::new()) };
-    let digits: String = given.to_str().unwrap_or("?").chars().filter(|c| *c != '-').collect();
-    let is_hex = digits.len() == 32 && digits.bytes().all(|digit| digit.is_ascii_hexdigit());
-    let id = u128::from_str_radix(&digits, 16).ok().filter(|_| is_hex);
-    let id = id.map(|id| id.to_be_bytes().to_vec().into());
-    id.ok_or_else(|| {
-        errors::argument("Kvd-Request-Id is not allowed", "it has to be a UUID, or 32 hex digits")
-    })
-}
-
-/// Only the client can tell a new request from one that the key has forgotten.
-fn is_retry(head: &Parts) -> Result<bool, Failure> {
-    let refused = |why| Err(errors::argument("Kvd-Retry is not allowed", why));
-    match head.headers.get(RETRY).map(HeaderValue::as_bytes) {
-        None | Some(b"false") => Ok(false),
-        Some(b"true") if head.headers.contains_key(REQUEST_ID) => Ok(true),
-        Some(b"true") => refused("it needs the Kvd-Request-Id of the first try"),
-        Some(_) => refused("it has to be true or false"),
+    if !is_sealed {
+        return Ok((OnlyIf::Unspecified, Some(Bytes::new())));
     }
-}
-
-/// How long the value is to be there.
-fn ttl_ms(head: &Parts) -> Result<Option<u64>, Failure> {
-    let Some(given) = head.headers.get(TTL) else { return Ok(None) };
-    let ttl_ms = given.to_str().ok().and_then(ttl::parse);
-    let refused =
-        || errors::argument("Kvd-Ttl is not allowed", format!("it has to be {}", ttl::WANTED));
-    ttl_ms.map(Some).ok_or_else(refused)
+    let key = Key::new(keyspace.id(), key.clone()).map_err(|error| errors::key(&error))?;
+    Ok((OnlyIf::Unspecified, Some(cluster.sealer.seal(&key, &Clock::new()).into())))
 }
 
 fn written(reply: WriteReply) -> Response<Body> {

@@ -1,6 +1,7 @@
 //! HTTP for applications and probes, on the same port as gRPC and by the same way.
 
 mod batch;
+mod headers;
 mod kv;
 mod metrics;
 mod query;

@@ -97,7 +97,11 @@ pub async fn touch(
     let GetRequest { keyspace, key, .. } = get;
     let rest = PutRequest::default();
     let put = PutRequest { keyspace, key, value, context, ttl_ms, timeout_ms, ..rest };
-    of_a_client(node, ClientWrite::Put(put), order, started).await
+    // A retry reads the key again, so the context of this attempt is of no use to the client.
+    of_a_client(node, ClientWrite::Put(put), order, started).await.map_err(|mut failure| {
+        failure.context.clear();
+        failure
+    })
 }
 
 async fn of_a_client(

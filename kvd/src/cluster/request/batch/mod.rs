@@ -19,7 +19,7 @@ use std::time::Instant;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// Keys of one batch, at most.
-const KEYS_MAX: usize = 1024;
+pub const KEYS_MAX: usize = 1024;
 
 /// Keys that go together, at most: whoever comes after them does not wait for long.
 const TOGETHER_MAX: usize = 256;

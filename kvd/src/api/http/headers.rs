@@ -1,0 +1,199 @@
+//! Request options in HTTP headers. Each operation lists the options it supports, and a request with
+//! any other option is rejected before it has an effect.
+
+use crate::door::protocol::{CONTEXT, REQUEST_ID};
+use crate::errors::{self, Failure};
+use bytes::Bytes;
+use http::header::{CONTENT_RANGE, IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE};
+use http::{HeaderMap, HeaderName, HeaderValue};
+use proto::{context, ttl};
+
+/// Marks a write whose earlier attempt had an unknown outcome.
+const RETRY: HeaderName = HeaderName::from_static("kvd-retry");
+
+/// The TTL of a value.
+const TTL: HeaderName = HeaderName::from_static("kvd-ttl");
+
+/// An HTTP operation on keys.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Operation {
+    Get,
+    Put,
+    Delete,
+    Add,
+    Touch,
+    List,
+    Batch,
+}
+
+/// The value of `If-Match` or `If-None-Match`.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) enum Tags {
+    /// `*`
+    Any,
+    /// The contexts among the listed entity tags. Tags that kvd did not issue are left out.
+    Contexts(Vec<Bytes>),
+}
+
+impl Tags {
+    /// Whether a value with this context matches.
+    pub(super) fn matches(&self, context: &Bytes) -> bool {
+        match self {
+            Self::Any => true,
+            Self::Contexts(contexts) => contexts.contains(context),
+        }
+    }
+}
+
+/// The options of one request.
+#[derive(Debug)]
+pub(super) struct Options {
+    pub(super) context: Option<Bytes>,
+    pub(super) if_match: Option<Tags>,
+    pub(super) if_none_match: Option<Tags>,
+    pub(super) ttl_ms: Option<u64>,
+    /// Empty if the client sent none.
+    pub(super) request_id: Bytes,
+    pub(super) is_retry: bool,
+}
+
+impl Options {
+    /// Parses the options, and rejects those that the operation does not support.
+    pub(super) fn of(headers: &HeaderMap, operation: Operation) -> Result<Self, Failure> {
+        use Operation::{Batch, Delete, Get, List, Put, Touch};
+        let request_id = request_id(headers)?;
+        let options = Self {
+            context: context(headers)?,
+            if_match: tags(headers, &IF_MATCH),
+            if_none_match: tags(headers, &IF_NONE_MATCH),
+            ttl_ms: ttl_ms(headers)?,
+            is_retry: is_retry(headers, !request_id.is_empty())?,
+            request_id,
+        };
+        // Every 504 carries a context for the retry, which is empty if the operation takes none.
+        let has_context = options.context.as_ref().is_some_and(|context| !context.is_empty());
+        let is_write = !matches!(operation, Get | List);
+        let takes_condition = matches!(operation, Get | Put | Delete);
+        let takes_ttl = matches!(operation, Put | Touch | Batch);
+        let conditions = "conditions apply to GET, HEAD, PUT and DELETE of a single key";
+        let unsupported = [
+            (
+                "Kvd-Context",
+                has_context && !matches!(operation, Put | Delete),
+                "it applies to PUT and DELETE of a single key; in a batch, use the context field",
+            ),
+            ("If-Match", options.if_match.is_some() && !takes_condition, conditions),
+            ("If-None-Match", options.if_none_match.is_some() && !takes_condition, conditions),
+            (
+                "Kvd-Ttl",
+                options.ttl_ms.is_some() && !takes_ttl,
+                "it applies to PUT, PATCH and batches",
+            ),
+            (
+                "Content-Range",
+                headers.contains_key(CONTENT_RANGE) && is_write,
+                "a write replaces the whole value",
+            ),
+            (
+                "If-Unmodified-Since",
+                headers.contains_key(IF_UNMODIFIED_SINCE) && is_write,
+                "values have no modification date; use If-Match with an ETag",
+            ),
+        ];
+        match unsupported.into_iter().find(|(_, is_present, _)| *is_present) {
+            Some((name, _, why)) => {
+                Err(errors::argument(&format!("{name} is not supported for this request"), why))
+            }
+            None => Ok(options),
+        }
+    }
+}
+
+fn invalid(name: &str, why: impl Into<String>) -> Failure {
+    errors::argument(&format!("{name} is not allowed"), why)
+}
+
+/// The value of a header that may appear only once.
+fn single<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a str>, Failure> {
+    let mut values = headers.get_all(name).into_iter();
+    match (values.next().map(HeaderValue::to_str), values.next()) {
+        (None, _) => Ok(None),
+        (Some(Ok(text)), None) => Ok(Some(text)),
+        (Some(Err(_)), None) => Err(invalid(name.as_str(), "it must be ASCII text")),
+        (Some(_), Some(_)) => Err(invalid(name.as_str(), "it appears more than once")),
+    }
+}
+
+fn context(headers: &HeaderMap) -> Result<Option<Bytes>, Failure> {
+    let refused = || invalid("Kvd-Context", "it must be the Kvd-Context of an earlier response");
+    single(headers, &CONTEXT)?.map(|text| context::from_text(text).ok_or_else(refused)).transpose()
+}
+
+/// Weak tags compare like strong ones. A tag names a version of the value rather than its encoding, so
+/// it stays exact when a compressing proxy marks it as weak.
+fn tags(headers: &HeaderMap, name: &HeaderName) -> Option<Tags> {
+    headers.get(name)?;
+    let lines = headers.get_all(name).into_iter().filter_map(|line| line.to_str().ok());
+    let tags: Vec<&str> = lines.flat_map(|line| line.split(',')).map(str::trim).collect();
+    if tags == ["*"] {
+        return Some(Tags::Any);
+    }
+    let parse = |tag: &&str| context::from_text(tag.trim_start_matches("W/").trim_matches('"'));
+    Some(Tags::Contexts(tags.iter().filter_map(parse).collect()))
+}
+
+/// 16 bytes in hex, with or without dashes.
+fn request_id(headers: &HeaderMap) -> Result<Bytes, Failure> {
+    let Some(text) = single(headers, &REQUEST_ID)? else { return Ok(Bytes::new()) };
+    let digits: String = text.chars().filter(|c| *c != '-').collect();
+    let is_hex = digits.len() == 32 && digits.bytes().all(|digit| digit.is_ascii_hexdigit());
+    let id = u128::from_str_radix(&digits, 16).ok().filter(|_| is_hex);
+    let id = id.map(|id| id.to_be_bytes().to_vec().into());
+    id.ok_or_else(|| invalid("Kvd-Request-Id", "it must be a UUID or 32 hex digits"))
+}
+
+fn is_retry(headers: &HeaderMap, has_request_id: bool) -> Result<bool, Failure> {
+    match single(headers, &RETRY)? {
+        None | Some("false") => Ok(false),
+        Some("true") if has_request_id => Ok(true),
+        Some("true") => Err(invalid("Kvd-Retry", "it needs the first attempt's Kvd-Request-Id")),
+        Some(_) => Err(invalid("Kvd-Retry", "it must be true or false")),
+    }
+}
+
+fn ttl_ms(headers: &HeaderMap) -> Result<Option<u64>, Failure> {
+    let refused = || invalid("Kvd-Ttl", format!("it must be {}", ttl::WANTED));
+    single(headers, &TTL)?.map(|text| ttl::parse(text).ok_or_else(refused)).transpose()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    fn headers(lines: &[(&'static str, &str)]) -> HeaderMap {
+        let line = |(name, value): &(&'static str, &str)| {
+            (HeaderName::from_static(name), value.parse().unwrap())
+        };
+        lines.iter().map(line).collect()
+    }
+
+    #[test]
+    fn a_repeated_option_is_rejected() {
+        let twice = headers(&[("kvd-ttl", "1s"), ("kvd-ttl", "2s")]);
+        assert!(Options::of(&twice, Operation::Put).unwrap_err().why.contains("more than once"));
+    }
+
+    proptest! {
+        #[test]
+        fn every_listed_context_is_found(contexts: Vec<(Vec<u8>, bool)>, junk in "[a-j\"W/ ]{0,9}") {
+            let tag = |(context, is_weak): &(Vec<u8>, bool)| {
+                format!("{}\"{}\"", if *is_weak { "W/" } else { "" }, context::to_text(context))
+            };
+            let list = contexts.iter().map(tag).collect::<Vec<_>>().join(" , ");
+            let found = tags(&headers(&[("if-match", &junk), ("if-match", &list)]), &IF_MATCH);
+            let expected = contexts.into_iter().map(|(context, _)| context.into()).collect();
+            prop_assert_eq!(found, Some(Tags::Contexts(expected)));
+        }
+    }
+}
