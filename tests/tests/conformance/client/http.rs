@@ -1,0 +1,190 @@
+//! Requests over HTTP.
+
+use super::{
+    ERRORS, TIMEOUT_MS, base64, failed, json_bytes, json_context, json_key, json_lines,
+    json_number, ttl_text,
+};
+use crate::request::{Action, Condition, Context, Request, Response, Status, Value};
+use crate::step::{ForeignHeader, Op};
+use proto::context::{from_text, to_text};
+use serde_json::{Value as Json, json};
+use tests::http::{Answer, Connection};
+use tests::process::text;
+
+pub(super) async fn send(
+    connection: &mut Connection,
+    request: &Request,
+) -> Result<Vec<Response>, String> {
+    let key = format!("/{}?", request.key(0));
+    let (method, target, body) = match (request.op, &request.items[0].action) {
+        (Op::Batch, _) => ("POST", "?".into(), batch_body(request)),
+        (Op::List, _) => return list(connection, request).await,
+        (Op::Head, _) => ("HEAD", key, Vec::new()),
+        (_, Action::Read) => ("GET", key, Vec::new()),
+        (_, Action::Put(value)) => ("PUT", key, value.to_vec()),
+        (_, Action::Delete) => ("DELETE", key, Vec::new()),
+        (_, Action::Touch) => ("PATCH", key, Vec::new()),
+        (_, Action::Add(by)) => ("POST", format!("{key}add={by}&"), Vec::new()),
+        (_, action) => unreachable!("{action:?} has no HTTP request"),
+    };
+    let answer = ask(connection, request, (method, &target), &body).await?;
+    let context = from_text(answer.header("kvd-context"));
+    let number = |name| answer.header(name).parse().unwrap_or(0);
+    let is_read = matches!(request.op, Op::Get | Op::Head);
+    let response = match answer.status {
+        200 if request.op == Op::Batch => return batch_responses(&answer),
+        200 if request.op == Op::Add => {
+            Response { sum: text(&answer.body).parse().ok(), ..Response::default() }
+        }
+        200 if is_read => {
+            let value = Value {
+                bytes: (request.op == Op::Get).then(|| answer.body.clone().into()),
+                size: Some(number("content-length")),
+                expires_at_ms: Some(number("kvd-expires-at-ms")),
+                revision: Some(number("kvd-revision")),
+                dot: None,
+            };
+            Response { values: vec![value], ..Response::default() }
+        }
+        204 if !is_read => Response {
+            revision: Some(number("kvd-revision")),
+            siblings: Some(number("kvd-values")),
+            ..Response::default()
+        },
+        304 if is_read => Response { status: Status::NotModified, ..Response::default() },
+        404 if is_read => Response::default(),
+        409 if request.op == Op::Head => Response::at_least(2),
+        409 if is_read => read(&answer.json()),
+        _ => return Ok(vec![of_error(&answer)?; request.items.len()]),
+    };
+    let etag = context.as_ref().map(|context| format!("\"{}\"", to_text(context)));
+    if etag.as_deref() != Some(answer.header("etag")) {
+        return Err(format!("the context or the ETag is missing: {answer:?}"));
+    }
+    Ok(vec![Response { context, ..response }])
+}
+
+async fn ask(
+    connection: &mut Connection,
+    request: &Request,
+    (method, target): (&str, &str),
+    body: &[u8],
+) -> Result<Answer, String> {
+    let mut path = format!("/v1/kv/{}{target}timeout={TIMEOUT_MS}ms", request.keyspace);
+    path.extend(request.r.map(|r| format!("&r={r}")));
+    path.extend(request.w.map(|w| format!("&w={w}")));
+    path.extend(request.strict.map(|strict| format!("&strict={strict}")));
+    let headers = headers(request);
+    let headers: Vec<(&str, &str)> = headers.iter().map(|(name, it)| (*name, &it[..])).collect();
+    connection.ask((method, &path), &headers, body).await.map_err(|error| error.to_string())
+}
+
+fn headers(request: &Request) -> Vec<(&'static str, String)> {
+    let tag = |context: &Context| format!("\"{}\"", to_text(&context.bytes));
+    let condition = request.condition.as_ref().map(|condition| match condition {
+        Condition::Absent => ("if-none-match", "*".into()),
+        Condition::Present => ("if-match", "*".into()),
+        Condition::Changed(context) => ("if-none-match", tag(context)),
+        Condition::Unchanged(one) if one.len() == 1 => ("if-match", tag(&one[0])),
+        Condition::Unchanged(several) => {
+            let weak = several.iter().map(|context| format!(", W/{}", tag(context)));
+            ("if-match", format!("\"unrelated\"{}", weak.collect::<String>()))
+        }
+    });
+    let context = request.context.as_ref().filter(|_| request.op != Op::Batch);
+    let foreign = request.header.map(|header| match header {
+        ForeignHeader::ContentRange => ("content-range", "bytes 0-0/9".into()),
+        ForeignHeader::GrpcContentType => ("content-type", "application/grpc".into()),
+    });
+    let headers = [
+        condition,
+        context.map(|context| ("kvd-context", to_text(&context.bytes))),
+        request.ttl_ms.map(|ttl_ms| ("kvd-ttl", ttl_text(ttl_ms))),
+        request.id.map(|id| ("kvd-request-id", format!("{id:032x}"))),
+        request.is_retry.then(|| ("kvd-retry", "true".into())),
+        foreign,
+    ];
+    headers.into_iter().flatten().collect()
+}
+
+fn batch_body(request: &Request) -> Vec<u8> {
+    let mut body = Vec::new();
+    for (index, item) in request.items.iter().enumerate() {
+        let mut document = json!({ "key": request.key(index) });
+        if let Action::Put(value) = &item.action {
+            document["value_b64"] = json!(base64(value));
+        }
+        if let (0, Some(context)) = (index, &request.context) {
+            document["context"] = json!(to_text(&context.bytes));
+        }
+        body.extend(format!("{document}\n").into_bytes());
+    }
+    body
+}
+
+fn batch_responses(answer: &Answer) -> Result<Vec<Response>, String> {
+    let lines = json_lines(&answer.body)?;
+    let failures = lines.iter().filter(|line| line["error"].is_object()).count();
+    if answer.header("kvd-failed").parse().unwrap_or(0) != failures {
+        return Err(format!("Kvd-Failed is wrong: {answer:?}"));
+    }
+    let response = |line: &Json| match line {
+        _ if line["error"].is_object() => of_json(&line["error"], None),
+        _ if line["values"].is_array() => Ok(read(line)),
+        _ => Ok(Response {
+            revision: Some(json_number(&line["revision"]).unwrap_or(0)),
+            siblings: Some(json_number(&line["siblings"]).unwrap_or(1)),
+            context: json_context(line),
+            ..Response::default()
+        }),
+    };
+    lines.iter().map(response).collect()
+}
+
+async fn list(connection: &mut Connection, request: &Request) -> Result<Vec<Response>, String> {
+    let (mut listed, mut after) = (Vec::new(), String::new());
+    loop {
+        let (group, limit) = (&request.group, request.page_size);
+        let target = format!("?prefix={group}/&limit={limit}&after={after}&");
+        let answer = ask(connection, request, ("GET", &target), b"").await?;
+        if answer.status != 200 {
+            return Ok(vec![of_error(&answer)?; request.items.len()]);
+        }
+        let lines = json_lines(&answer.body)?;
+        after = answer.header("kvd-next").to_owned();
+        if lines.len() > limit as usize || (lines.is_empty() && !after.is_empty()) {
+            return Err(format!("empty or oversized page: {answer:?}"));
+        }
+        listed.extend(lines.iter().map(|line| (json_key(line), read(line))));
+        if after.is_empty() {
+            return request.by_key(listed);
+        }
+    }
+}
+
+fn read(document: &Json) -> Response {
+    let value = |value: &Json| Value {
+        bytes: json_bytes(value, "value"),
+        expires_at_ms: Some(json_number(&value["expires_at_ms"]).unwrap_or(0)),
+        revision: Some(json_number(&value["revision"]).unwrap_or(0)),
+        ..Value::default()
+    };
+    let values = document["values"].as_array().into_iter().flatten().map(value).collect();
+    Response { values, context: json_context(document), ..Response::default() }
+}
+
+fn of_error(answer: &Answer) -> Result<Response, String> {
+    if let [error] = &json_lines(&answer.body)?[..] {
+        return of_json(error, Some(answer.status));
+    }
+    // The response to HEAD has only a status.
+    let codes = ERRORS.iter().filter(|error| error.1 == answer.status).map(|error| error.0);
+    let (status, message) = (Status::Rejected(codes.collect()), format!("{answer:?}"));
+    Ok(Response { status, message, ..Response::default() })
+}
+
+fn of_json(error: &Json, actual: Option<u16>) -> Result<Response, String> {
+    let field = |name: &str| error[name].as_str().unwrap_or_default();
+    let has_status = |(expected, _, _)| actual.is_none_or(|actual| actual == expected);
+    failed((field("code"), field("outcome")), format!("{actual:?} {error}"), has_status)
+}

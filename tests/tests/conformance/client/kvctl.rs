@@ -1,0 +1,180 @@
+//! Requests through kvctl.
+
+use super::{
+    base64, failed, json_bytes, json_context, json_key, json_lines, json_number, ttl_text,
+};
+use crate::request::{Action, Condition, Request, Response, Value};
+use crate::step::Op;
+use bytes::Bytes;
+use proto::context::{from_text, to_text};
+use serde_json::{Value as Json, json};
+use std::path::Path;
+use std::process::Output;
+use tests::process::{Kvctl, run, text};
+
+/// The exit code of a bulk command in which only some keys failed.
+const PARTIAL_FAILURE: i32 = 12;
+
+/// Returns the responses and the standard output.
+pub(super) fn send(
+    dir: &Path,
+    address: &str,
+    request: &Request,
+) -> Result<(Vec<Response>, Bytes), String> {
+    let common = ["-k", &request.keyspace, "-o", "json", "--timeout", "60s", "--yes"];
+    let command = Kvctl::new(dir, address, &common).args_of(&arguments(dir, request));
+    let output = run(command.args_of(&flags(request)).stdin(&input(request)));
+    let responses = match output.status.code() {
+        Some(3) if matches!(request.op, Op::Get | Op::Head) => {
+            let saved = std::fs::read_to_string(dir.join("context")).unwrap_or_default();
+            let context = from_text(&saved).filter(|_| request.op == Op::Get);
+            vec![Response { context, ..Response::default() }]
+        }
+        Some(0) => succeeded(request, &output)?,
+        _ => vec![of_error(&output)?; request.items.len()],
+    };
+    Ok((responses, output.stdout.into()))
+}
+
+fn arguments(dir: &Path, request: &Request) -> Vec<String> {
+    let (key, group) = (request.key(0), &request.group);
+    let (member, prefix) = (&key[group.len() + 1..], format!("{group}/"));
+    let (context, backups) = (dir.join("context"), dir.join(group));
+    let (context, backups) = (context.to_str().unwrap(), backups.to_str().unwrap());
+    let argument = match &request.items[0].action {
+        Action::Put(value) => format!("--value-b64={}", base64(value)),
+        Action::Add(by) => format!("--by={by}"),
+        _ => format!("--page={}", request.page_size),
+    };
+    let words: &[&str] = match request.op {
+        Op::Get => &["get", &key, "--context-out", context],
+        Op::Head => &["exists", &key],
+        Op::Put => &["put", &key, &argument],
+        Op::Delete => &["delete", &key],
+        Op::Touch => &["touch", &key],
+        Op::Add => &["incr", &key, &argument],
+        Op::List => &["ls", &prefix],
+        Op::Sadd => &["sadd", group, member],
+        Op::Srem => &["srem", group, member],
+        Op::Smembers => &["smembers", group],
+        Op::Dump => &["dump", "--prefix", &prefix, &argument],
+        Op::Load => &["load", "-"],
+        Op::Backup => &["backup", "create", backups],
+        Op::Restore => &["backup", "restore", backups],
+        Op::Batch | Op::Resend | Op::Collect => unreachable!("kvctl has no such command"),
+    };
+    words.iter().map(|word| (*word).to_owned()).collect()
+}
+
+fn flags(request: &Request) -> Vec<String> {
+    let is_write = matches!(request.op, Op::Put | Op::Delete);
+    let context = match &request.context {
+        Some(context) if context.bytes.is_empty() => Some("--blind".into()),
+        Some(context) => Some(format!("--context={}", to_text(&context.bytes))),
+        None => (is_write && request.condition.is_none()).then(|| "--resolve".into()),
+    };
+    let condition = request.condition.as_ref().map(|condition| match condition {
+        Condition::Unchanged(seen) => format!("--if-context={}", to_text(&seen[0].bytes)),
+        _ => "--if-absent".into(),
+    });
+    let ttl_ms = request.ttl_ms.filter(|_| request.op != Op::Load);
+    let flags = [
+        context,
+        condition,
+        ttl_ms.map(|ttl_ms| format!("--ttl={}", ttl_text(ttl_ms))),
+        request.id.map(|id| format!("--request-id={id:032x}")),
+        request.r.map(|r| format!("--r={r}")),
+        request.w.map(|w| format!("--w={w}")),
+        request.strict.map(|strict| if strict { "--strict" } else { "--sloppy" }.into()),
+    ];
+    flags.into_iter().flatten().collect()
+}
+
+fn input(request: &Request) -> Vec<u8> {
+    let Action::Load(value) = &request.items[0].action else {
+        return request.dump.clone().unwrap_or_default().into();
+    };
+    let mut row = json!({ "key": request.key(0), "value_b64": base64(value) });
+    if let Some(ttl_ms) = request.ttl_ms {
+        row["ttl"] = json!(ttl_text(ttl_ms));
+    }
+    format!("{row}\n").into_bytes()
+}
+
+fn succeeded(request: &Request, output: &Output) -> Result<Vec<Response>, String> {
+    let documents = json_lines(&output.stdout)?;
+    let first = documents.first().cloned().unwrap_or_default();
+    let rows = first["data"].as_array().into_iter().flatten();
+    let response = match request.op {
+        Op::Get => read(&first, "siblings"),
+        Op::Head => {
+            let count = json_number(&first["siblings"]).unwrap_or(0) as usize;
+            Response { values: vec![Value::default(); count], ..Response::default() }
+        }
+        Op::List => {
+            return request.by_key(rows.map(|row| (json_key(row), read(row, "values"))).collect());
+        }
+        Op::Smembers => {
+            let key = |row: &Json| format!("{}/{}", request.group, row["member"].as_str().unwrap());
+            return request.by_key(rows.map(|row| (key(row), Response::at_least(1))).collect());
+        }
+        Op::Dump => {
+            let keys = documents.chunk_by(|a, b| json_key(a) == json_key(b));
+            return request.by_key(keys.map(|lines| (json_key(&lines[0]), dumped(lines))).collect());
+        }
+        Op::Put | Op::Delete | Op::Touch => Response {
+            revision: Some(json_number(&first["revision"]).unwrap_or(0)),
+            siblings: json_number(&first["siblings"]),
+            context: json_context(&first),
+            ..Response::default()
+        },
+        Op::Add => Response {
+            sum: first["number"].as_str().and_then(|number| number.parse().ok()),
+            context: json_context(&first),
+            ..Response::default()
+        },
+        _ => Response::default(),
+    };
+    Ok(vec![response; request.items.len()])
+}
+
+fn read(document: &Json, field: &str) -> Response {
+    let value = |value: &Json| Value {
+        bytes: json_bytes(value, "value"),
+        size: json_number(&value["size"]),
+        expires_at_ms: Some(value["expires_at"].as_str().map_or(0, unix_ms)),
+        ..Value::default()
+    };
+    let values = document[field].as_array().into_iter().flatten().map(value).collect();
+    Response { values, context: json_context(document), ..Response::default() }
+}
+
+fn dumped(lines: &[Json]) -> Response {
+    let value = |line: &Json| Value {
+        bytes: json_bytes(line, "value"),
+        expires_at_ms: Some(json_number(&line["expires_at_ms"]).unwrap_or(0)),
+        ..Value::default()
+    };
+    let values = lines.iter().map(value).collect();
+    Response { values, context: json_context(&lines[0]), ..Response::default() }
+}
+
+fn unix_ms(rfc3339: &str) -> u64 {
+    use time::format_description::well_known::Rfc3339;
+    let time = time::OffsetDateTime::parse(rfc3339, &Rfc3339).unwrap();
+    (time.unix_timestamp_nanos() / 1_000_000) as u64
+}
+
+/// Bulk commands report failed keys on standard output, and all others use standard error.
+fn of_error(output: &Output) -> Result<Response, String> {
+    let printed = format!("{}\n{}", text(&output.stdout), text(&output.stderr));
+    let documents = [text(&output.stdout), text(&output.stderr)].map(|stream| {
+        let start = stream.find('{')?;
+        serde_json::Deserializer::from_str(&stream[start..]).into_iter::<Json>().next()?.ok()
+    });
+    let error = documents.iter().flatten().map(|it| &it["error"]).find(|it| it.is_object());
+    let error = error.ok_or_else(|| format!("{}: {printed}", output.status))?;
+    let field = |name: &str| error[name].as_str().unwrap_or_default();
+    let has_status = |(_, _, exit)| [Some(exit), Some(PARTIAL_FAILURE)].contains(&output.status.code());
+    failed((field("code"), field("outcome")), format!("{}: {printed}", output.status), has_status)
+}

@@ -1,0 +1,201 @@
+//! Sends a request through HTTP, gRPC or kvctl, and checks what is specific to that transport.
+
+mod grpc;
+mod http;
+mod kvctl;
+
+use crate::request::{Request, Response, Status, key_name};
+use crate::step::{KEYS, Keyspace, Kind, Transport};
+use bytes::Bytes;
+use proto::client::Client;
+use proto::v1::replica_answer::Verdict;
+use proto::v1::{DeleteRequest, GetRequest, LocateRequest, PutRequest, ReadCopyRequest};
+use std::time::{Duration, Instant};
+use tempfile::TempDir;
+use tests::http::Connection;
+use tests::{PATIENCE, eventually};
+use tokio::runtime::Runtime;
+use tonic::Code;
+
+/// Long enough that a healthy cluster on a busy machine never times out.
+const TIMEOUT_MS: u32 = 30_000;
+
+/// Each error code with its HTTP status, gRPC code and kvctl exit code. Codes without an HTTP status
+/// come from kvctl itself.
+const ERRORS: [(&str, u16, Code, i32); 9] = [
+    ("ARGUMENT_INVALID", 400, Code::InvalidArgument, 2),
+    ("QUORUM_INVALID", 400, Code::InvalidArgument, 2),
+    ("CONTEXT_MISMATCH", 400, Code::InvalidArgument, 4),
+    ("KEY_UNKNOWN", 404, Code::NotFound, 3),
+    ("TOO_MANY_SIBLINGS", 409, Code::FailedPrecondition, 4),
+    ("NOT_A_NUMBER", 409, Code::FailedPrecondition, 8),
+    ("CONDITION_FAILED", 412, Code::FailedPrecondition, 4),
+    ("USAGE", 0, Code::Ok, 2),
+    ("HAS_VALUE", 0, Code::Ok, 4),
+];
+
+/// The connections of one worker to every node.
+pub(crate) struct Clients {
+    addresses: Vec<String>,
+    grpc: Vec<Client>,
+    http: Vec<Connection>,
+    runtime: Runtime,
+    /// The home directory of kvctl, and the place for backups.
+    dir: TempDir,
+    last_output: Bytes,
+    foreign_context: Bytes,
+}
+
+impl Clients {
+    pub(crate) fn connect(addresses: &[String]) -> Self {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let (mut grpc, mut http) = (Vec::new(), Vec::new());
+        for address in addresses {
+            let client = Client::connect(std::slice::from_ref(address), PATIENCE);
+            grpc.push(runtime.block_on(client).unwrap());
+            http.push(runtime.block_on(Connection::open(address)).unwrap());
+        }
+        let (key, timeout_ms) = ("foreign".into(), TIMEOUT_MS);
+        let put = PutRequest { key, replace: true, timeout_ms, ..PutRequest::default() };
+        let foreign_context = runtime.block_on(grpc[0].kv().put(put)).unwrap().into_inner().context;
+        let (addresses, dir) = (addresses.to_vec(), TempDir::new().unwrap());
+        Self { addresses, grpc, http, runtime, dir, last_output: Bytes::new(), foreign_context }
+    }
+
+    /// Returns one response per item, or describes a malformed response.
+    pub(crate) fn send(&mut self, request: &Request) -> Result<Vec<Response>, String> {
+        let node = request.node;
+        match request.transport {
+            Transport::Http => self.runtime.block_on(http::send(&mut self.http[node], request)),
+            Transport::Grpc => self.runtime.block_on(grpc::send(&self.grpc[node], request)),
+            Transport::Kvctl => {
+                let (responses, stdout) = kvctl::send(self.dir.path(), &self.addresses[node], request)?;
+                self.last_output = stdout;
+                Ok(responses)
+            }
+        }
+    }
+
+    /// The standard output of the last kvctl command.
+    pub(crate) fn last_output(&self) -> Bytes {
+        self.last_output.clone()
+    }
+
+    /// A valid context that belongs to none of the tested keys.
+    pub(crate) fn foreign_context(&self) -> Bytes {
+        self.foreign_context.clone()
+    }
+
+    /// Reads a key from all of its replicas, until they agree.
+    pub(crate) fn read_all(&self, keyspace: &Keyspace, key: &str) -> Result<Response, String> {
+        let get = GetRequest {
+            keyspace: keyspace.name.clone(),
+            key: key.to_owned().into(),
+            r: Some(3),
+            explain: true,
+            timeout_ms: TIMEOUT_MS,
+            ..GetRequest::default()
+        };
+        let until = Instant::now() + Duration::from_millis(TIMEOUT_MS.into());
+        loop {
+            let reply = self.runtime.block_on(self.grpc[0].kv().get(get.clone()));
+            let reply = reply.map_err(|status| format!("cannot read {key}: {status}"))?.into_inner();
+            let all_are = |verdict| reply.replicas.iter().all(|it| it.verdict() == verdict);
+            if keyspace.kind == Kind::Linearizable || all_are(Verdict::Match) || all_are(Verdict::Absent) {
+                return Ok(grpc::read(reply.siblings, reply.context, true));
+            }
+            if Instant::now() > until {
+                return Err(format!("the replicas of {key} do not converge: {reply:?}"));
+            }
+        }
+    }
+
+    /// The positions of all nodes, with the key's replicas first.
+    pub(crate) fn preference_list(&self, keyspace: &str, key: &str) -> Vec<usize> {
+        let locate = LocateRequest { keyspace: keyspace.into(), key: key.to_owned().into() };
+        let reply = self.runtime.block_on(self.grpc[0].admin().locate(locate)).unwrap();
+        let position = |name: &str| name[1..].parse::<usize>().unwrap() - 1;
+        reply.into_inner().preference.iter().map(|located| position(&located.node)).collect()
+    }
+
+    pub(crate) fn await_collection(&self, keyspace: &str, key: &str, replicas: &[usize]) {
+        let (keyspace, key) = (keyspace.into(), key.to_owned().into());
+        let read = ReadCopyRequest { keyspace, key, ..ReadCopyRequest::default() };
+        let is_gone = |node: &usize| {
+            let copy = self.runtime.block_on(self.grpc[*node].admin().read_copy(read.clone()));
+            copy.unwrap().into_inner().copies.is_empty()
+        };
+        eventually("the tombstone to be collected", || replicas.iter().all(is_gone).then_some(()));
+    }
+
+    /// Deletes the keys and the backups of a sequence. Errors are left to the next sequence to
+    /// report, because they must not hide the failure of this one.
+    pub(crate) fn clean_up(&self, keyspace: &str, group: &str) {
+        for key in 0..KEYS {
+            let delete = DeleteRequest {
+                keyspace: keyspace.into(),
+                key: key_name(group, key).into(),
+                replace: true,
+                w: Some(3),
+                timeout_ms: TIMEOUT_MS,
+                ..DeleteRequest::default()
+            };
+            let _ = self.runtime.block_on(self.grpc[0].kv().delete(delete));
+        }
+        let _ = std::fs::remove_dir_all(self.dir.path().join(group));
+    }
+}
+
+/// The response for an error. `has_status` checks the transport's own status against the table.
+fn failed(
+    (code, outcome): (&str, &str),
+    message: String,
+    has_status: impl Fn((u16, Code, i32)) -> bool,
+) -> Result<Response, String> {
+    let status = match ERRORS.iter().find(|error| error.0 == code) {
+        _ if outcome == "unknown" && has_status((504, Code::Unavailable, 5)) => Status::Unknown,
+        Some(&(code, http, grpc, exit))
+            if matches!(outcome, "" | "not_applied") && has_status((http, grpc, exit)) =>
+        {
+            Status::Rejected(vec![code])
+        }
+        _ => return Err(format!("unexpected error, status or outcome: {message}")),
+    };
+    Ok(Response { status, message, ..Response::default() })
+}
+
+/// The bytes in a JSON field, which is either text or base64.
+fn json_bytes(document: &serde_json::Value, field: &str) -> Option<Bytes> {
+    use base64::Engine;
+    match document[format!("{field}_b64")].as_str() {
+        Some(encoded) => base64::engine::general_purpose::STANDARD.decode(encoded).ok().map(Into::into),
+        None => document[field].as_str().map(|text| text.to_owned().into()),
+    }
+}
+
+fn json_key(document: &serde_json::Value) -> String {
+    tests::process::text(&json_bytes(document, "key").unwrap_or_default())
+}
+
+fn json_context(document: &serde_json::Value) -> Option<Bytes> {
+    document["context"].as_str().and_then(proto::context::from_text)
+}
+
+/// A number that may be written as a string.
+fn json_number(field: &serde_json::Value) -> Option<u64> {
+    field.as_u64().or_else(|| field.as_str()?.parse().ok())
+}
+
+fn json_lines(text: &[u8]) -> Result<Vec<serde_json::Value>, String> {
+    let documents = serde_json::Deserializer::from_slice(text).into_iter();
+    let invalid = |error| format!("{error} in {}", tests::process::text(text));
+    documents.collect::<Result<_, _>>().map_err(invalid)
+}
+
+fn base64(bytes: &[u8]) -> String {
+    base64::Engine::encode(&base64::engine::general_purpose::STANDARD, bytes)
+}
+
+fn ttl_text(ttl_ms: u64) -> String {
+    if ttl_ms == 0 { "0".into() } else { format!("{ttl_ms}ms") }
+}

@@ -1,0 +1,109 @@
+//! The cells of the specification and the pairs of features that a run has not yet exercised.
+
+use crate::spec::Spec;
+use crate::step::{Keyspace, Kind, Op, Opt, Step, Transport, TtlPolicy};
+use std::collections::{BTreeMap, BTreeSet};
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Feature {
+    Op(Op),
+    Transport(Transport),
+    AtReplica(bool),
+    Kind(Kind),
+    Strict(bool),
+    Ttl(TtlPolicy),
+    Groups(bool),
+    Compression(bool),
+    Option(Opt),
+}
+
+/// An operation in a kind of keyspace, alone or with an option.
+type Cell = (Op, Kind, Option<Opt>);
+
+#[derive(Clone, Default, Debug)]
+pub(crate) struct Coverage {
+    pairs: BTreeSet<(Feature, Feature)>,
+    /// True for a cell that the specification supports. Only a successful request covers it.
+    cells: BTreeMap<Cell, bool>,
+}
+
+impl Coverage {
+    pub(crate) fn required(spec: &Spec, keyspaces: &[Keyspace]) -> Self {
+        let mut all = Self::default();
+        for (keyspace, op) in keyspaces.iter().flat_map(|it| Op::SPECIFIED.map(|op| (it, op))) {
+            for transport in spec.transports(op) {
+                let options = Opt::ALL.into_iter().filter(|it| transport.can_send(op, *it));
+                let options: Vec<Opt> = options.collect();
+                for at_replica in [false, true] {
+                    all.pairs.extend(pairs(keyspace, (op, transport, at_replica), &options));
+                }
+                for cell @ (.., option) in cells(keyspace, op, &options) {
+                    let accepts = |option| spec.accepts(op, option, transport, keyspace.kind);
+                    let is_supported = spec.allows(op, keyspace) && option.is_none_or(accepts);
+                    *all.cells.entry(cell).or_default() |= is_supported;
+                }
+            }
+        }
+        all
+    }
+
+    pub(crate) fn is_complete(&self) -> bool {
+        self.pairs.is_empty() && self.cells.is_empty()
+    }
+
+    /// How many untested combinations the step contains.
+    pub(crate) fn gain(&self, keyspace: &Keyspace, step: &Step) -> usize {
+        let (pairs, cells) = combinations(keyspace, step);
+        pairs.iter().filter(|pair| self.pairs.contains(pair)).count()
+            + cells.iter().filter(|cell| self.cells.contains_key(cell)).count()
+    }
+
+    /// Marks the combinations in a step as tested. `has_succeeded` is `None` for a planned step.
+    pub(crate) fn record(&mut self, keyspace: &Keyspace, step: &Step, has_succeeded: Option<bool>) {
+        let (pairs, cells) = combinations(keyspace, step);
+        pairs.iter().for_each(|pair| _ = self.pairs.remove(pair));
+        for cell in cells {
+            if has_succeeded != Some(false) || self.cells.get(&cell) == Some(&false) {
+                self.cells.remove(&cell);
+            }
+        }
+    }
+
+    pub(crate) fn size(&self) -> String {
+        format!("{} cells and {} pairs of features", self.cells.len(), self.pairs.len())
+    }
+}
+
+fn combinations(keyspace: &Keyspace, step: &Step) -> (Vec<(Feature, Feature)>, Vec<Cell>) {
+    if !Op::SPECIFIED.contains(&step.op) {
+        return Default::default();
+    }
+    let options: Vec<Opt> = step.settings.iter().map(|setting| setting.option()).collect();
+    let request = (step.op, step.transport, step.at_replica);
+    (pairs(keyspace, request, &options), cells(keyspace, step.op, &options))
+}
+
+fn cells(keyspace: &Keyspace, op: Op, options: &[Opt]) -> Vec<Cell> {
+    let options = options.iter().copied().map(Some).chain([None]);
+    options.map(|option| (op, keyspace.kind, option)).collect()
+}
+
+fn pairs(
+    keyspace: &Keyspace,
+    (op, transport, at_replica): (Op, Transport, bool),
+    options: &[Opt],
+) -> Vec<(Feature, Feature)> {
+    let mut features = vec![
+        Feature::Op(op),
+        Feature::Transport(transport),
+        Feature::AtReplica(at_replica),
+        Feature::Kind(keyspace.kind),
+        Feature::Strict(keyspace.is_strict),
+        Feature::Ttl(keyspace.ttl),
+        Feature::Groups(keyspace.has_groups),
+        Feature::Compression(keyspace.is_compressed),
+    ];
+    features.extend(options.iter().copied().map(Feature::Option));
+    let with_later = |at: usize| features[at + 1..].iter().map(move |later| (at, *later));
+    (0..features.len()).flat_map(with_later).map(|(at, later)| (features[at], later)).collect()
+}

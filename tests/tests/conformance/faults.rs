@@ -1,0 +1,363 @@
+//! Concurrent clients in every kind of keyspace, while nodes pause, lose links, crash and restart.
+//!
+//! The sibling and newest-wins histories go to the checkers in `tests::check`. The linearizable clients
+//! here retry as the manual prescribes, through any node.
+
+use rustix::process::Signal;
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+use tests::check::one_order::{Found, Step, one_order};
+use tests::http::{Answer, Connection};
+use tests::load::{Load, Options};
+use tests::net::Net;
+use tests::process::{Cluster, Node, ok, text};
+use tests::rng::{Rng, seed_of_run};
+use tests::{check, eventually};
+
+const NODES: [&str; 5] = ["n1", "n2", "n3", "n4", "n5"];
+
+/// Registers and counters move to a new key after this many requests, to keep the search short.
+const REQUESTS_PER_KEY: usize = 60;
+
+/// The linearizable requests that begin during a fault, and again after it.
+const REQUESTS_PER_PHASE: usize = 120;
+
+const LOCK_TTL: Duration = Duration::from_millis(400);
+
+/// The documented limit for the delay of an expiry, for a replica that received the put.
+const EXPIRY_DELAY_MAX: Duration = Duration::from_secs(5);
+
+#[derive(Clone, Copy, Debug)]
+enum Fault {
+    Pause,
+    CutLink,
+    Partition,
+    Crash,
+    FullRestart,
+}
+
+struct Shared {
+    addresses: Vec<String>,
+    began: Instant,
+    requests: AtomicUsize,
+    is_over: AtomicBool,
+}
+
+/// Stops the clients even if the test panics, so that their scope can end.
+struct StopOnDrop<'a>(&'a Shared);
+
+impl Drop for StopOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.is_over.store(true, Ordering::Relaxed);
+    }
+}
+
+/// One request with all of its attempts.
+struct Exchange {
+    sent: Duration,
+    answered: Duration,
+    /// The definite response, if an attempt received one.
+    answer: Option<Answer>,
+    may_be_applied: bool,
+}
+
+struct Client<'a> {
+    shared: &'a Shared,
+    rng: Rng,
+    runtime: tokio::runtime::Runtime,
+    /// The first half of its request IDs.
+    id: u64,
+    sequence: u64,
+}
+
+impl<'a> Client<'a> {
+    fn new(shared: &'a Shared, seed: u64) -> Self {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let mut rng = Rng::new(seed);
+        Self { shared, id: rng.bits(), rng, runtime, sequence: 0 }
+    }
+
+    /// The index of the key for the next request, or `None` when the run is over.
+    fn next_key(&self) -> Option<usize> {
+        let requests = self.shared.requests.fetch_add(1, Ordering::Relaxed);
+        (!self.shared.is_over.load(Ordering::Relaxed)).then_some(requests / REQUESTS_PER_KEY)
+    }
+
+    fn request(&mut self, method: &str, path: &str, header: Option<(&str, &str)>, body: &str) -> Exchange {
+        self.sequence += 1;
+        let id = match self.rng.percent(50) {
+            true => format!("{:016x}{:016x}", self.id, self.sequence),
+            // UUIDv7, from a millisecond that all clients share.
+            false => format!("0190a5c31f007abcb{:015x}", self.rng.bits() >> 4),
+        };
+        let path = format!("/v1/kv/{path}timeout=500ms");
+        let (sent, mut may_be_applied) = (self.shared.began.elapsed(), false);
+        for _ in 0..4 {
+            let retry = if may_be_applied { "true" } else { "false" };
+            let headers = [("kvd-request-id", &id[..]), ("kvd-retry", retry)];
+            let headers: Vec<_> = headers.into_iter().chain(header).collect();
+            let address = &self.shared.addresses[self.rng.below(NODES.len())];
+            let attempt = self.runtime.block_on(async {
+                let mut connection = Connection::open(address).await.ok()?;
+                let ask = connection.ask((method, &path), &headers, body.as_bytes());
+                Some(tokio::time::timeout(Duration::from_millis(700), ask).await)
+            });
+            match attempt {
+                None => std::thread::sleep(Duration::from_millis(10)), // back off
+                Some(Ok(Ok(answer))) if matches!(answer.status, 429 | 503) => {}
+                Some(Ok(Ok(answer))) if answer.status != 504 => {
+                    let (answered, answer) = (self.shared.began.elapsed(), Some(answer));
+                    return Exchange { sent, answered, answer, may_be_applied };
+                }
+                Some(_) => may_be_applied = true,
+            }
+        }
+        Exchange { sent, answered: self.shared.began.elapsed(), answer: None, may_be_applied }
+    }
+
+    /// Gets, deletes, and unconditional and conditional puts of unique numbers.
+    fn use_registers(mut self) -> Vec<(usize, Step)> {
+        let (mut steps, mut last_read) = (Vec::new(), None::<(usize, u64, String)>);
+        while let Some(key) = self.next_key() {
+            let (path, value) = (format!("registers/{key}?"), self.rng.bits());
+            let tag = last_read.clone().filter(|(of, ..)| *of == key);
+            let (method, header, expected) = match (self.rng.below(6), &tag) {
+                (0 | 1, _) => ("GET", None, None),
+                (2, _) => ("DELETE", None, None),
+                (3, _) => ("PUT", Some(("if-none-match", "*")), Some(None)),
+                (4, Some((_, read, tag))) => ("PUT", Some(("if-match", &tag[..])), Some(Some(*read))),
+                _ => ("PUT", None, None),
+            };
+            let body = if method == "PUT" { value.to_string() } else { String::new() };
+            let exchange = self.request(method, &path, header, &body);
+            let (if_applied, left) = (expected.map_or(Found::Whatever, Found::This), body.parse().ok());
+            let (found, left) = match &exchange.answer {
+                None if exchange.may_be_applied && method != "GET" => (if_applied, Some(left)),
+                None => continue,
+                Some(answer) => match answer.status {
+                    200 => {
+                        let read = text(&answer.body).parse().unwrap();
+                        last_read = Some((key, read, answer.header("etag").to_owned()));
+                        (Found::This(Some(read)), None)
+                    }
+                    404 => (Found::This(None), None),
+                    204 => (if_applied, Some(left)),
+                    412 => (Found::Not(expected.unwrap()), None),
+                    _ => panic!("unexpected response: {}", text(&answer.body)),
+                },
+            };
+            let asked = exchange.sent.as_nanos() as u64;
+            let answered = exchange.answer.map(|_| exchange.answered.as_nanos() as u64);
+            steps.push((key, Step { asked, answered, found, left }));
+        }
+        steps
+    }
+
+    fn increment_counters(mut self) -> Vec<(usize, Exchange)> {
+        let mut adds = Vec::new();
+        while let Some(key) = self.next_key() {
+            adds.push((key, self.request("POST", &format!("registers/sum{key}?add=1&"), None, "")));
+        }
+        adds
+    }
+
+    /// Acquires a lock whenever it is free, and leaves it to expire.
+    fn acquire_locks(mut self) -> Vec<Exchange> {
+        let mut acquired = Vec::new();
+        while self.next_key().is_some() {
+            let exchange = self.request("PUT", "locks/lock?", Some(("if-none-match", "*")), "held");
+            acquired.extend(Some(exchange).filter(|it| status(it) == Some(204)));
+        }
+        acquired
+    }
+
+    fn get(&mut self, path: &str) -> Exchange {
+        let attempt = || Some(self.request("GET", path, None, "")).filter(|it| it.answer.is_some());
+        eventually("a majority to answer", attempt)
+    }
+}
+
+fn status(exchange: &Exchange) -> Option<u16> {
+    exchange.answer.as_ref().map(|answer| answer.status)
+}
+
+fn number(exchange: &Exchange) -> Option<usize> {
+    let answer = exchange.answer.as_ref()?;
+    Some(if answer.status == 404 { 0 } else { text(&answer.body).parse().unwrap() })
+}
+
+#[test]
+fn histories_under_faults_keep_the_documented_guarantees() {
+    tests::net::within(|net| {
+        let seed = seed_of_run();
+        let mut cluster = net.cluster_with(5, |it| it.env.push(("KVD_GC_AFTER", "30s".into())));
+        let loads = start_loads(&cluster, seed);
+        let addresses = cluster.nodes.iter().map(|node| node.address.clone()).collect();
+        let (requests, is_over) = Default::default();
+        let shared = Shared { addresses, began: Instant::now(), requests, is_over };
+        let mut rng = Rng::new(seed);
+        let mut client = || Client::new(&shared, rng.bits());
+        let (mut observer, mut schedule) = (client(), client().rng);
+        let (steps, adds, locks) = std::thread::scope(|scope| {
+            let registers = [(); 3].map(|()| client()).map(|it| scope.spawn(|| it.use_registers()));
+            let adds = [(); 3].map(|()| client()).map(|it| scope.spawn(|| it.increment_counters()));
+            let locks = [(); 2].map(|()| client()).map(|it| scope.spawn(|| it.acquire_locks()));
+            let stop = StopOnDrop(&shared);
+            use Fault::*;
+            let faults = [Pause, CutLink, Crash, Pause, Partition, FullRestart].into_iter().cycle();
+            for fault in faults.take(crate::run_size("KVD_CONFORMANCE_FAULTS", 6)) {
+                inject(fault, (net, &mut cluster), &mut schedule, &shared);
+            }
+            drop(stop);
+            (join_all(registers), join_all(adds), join_all(locks))
+        });
+        check_registers(&steps);
+        check_counters(&adds, &mut observer);
+        check_locks(locks);
+        for load in loads {
+            check::expect_sound(&load.stop_and_read_all(3), cluster.dir());
+        }
+        check_expiry_after_restart(&mut cluster, &mut observer);
+    });
+}
+
+fn join_all<T>(threads: impl IntoIterator<Item = std::thread::ScopedJoinHandle<'_, Vec<T>>>) -> Vec<T> {
+    threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
+}
+
+fn start_loads(cluster: &Cluster, seed: u64) -> Vec<Load> {
+    let ttl = format!("{}ms", LOCK_TTL.as_millis());
+    for args in [
+        &["strict", "--mode", "strict", "--ttl-max", "1h", "--compression", "zstd"][..],
+        &["newest", "--mode", "strict", "--conflicts", "newest", "--ttl", "1h"],
+        &["registers", "--mode", "linearizable"],
+        &["locks", "--mode", "linearizable", "--ttl", &ttl],
+    ] {
+        ok(cluster.kvctl(&[&["keyspaces", "create"], args].concat()));
+    }
+    ok(cluster.kvctl(&["wait", "--settled"]));
+    let load = |(offset, keyspace): (u64, &str)| {
+        let options = Options {
+            seed: seed + offset,
+            keyspace: keyspace.into(),
+            strict: keyspace != "default",
+            newest_wins: keyspace == "newest",
+            sessions: 4,
+            per_second: Some(60),
+            in_batches: true,
+            // A retry in a newest-wins keyspace is a second write, which the checker does not model.
+            tries: if keyspace == "newest" { 1 } else { 2 },
+            ..Options::default()
+        };
+        Load::start(&cluster.nodes, options)
+    };
+    (0..).zip(["default", "strict", "newest"]).map(load).collect()
+}
+
+fn inject(fault: Fault, (net, cluster): (&Net, &mut Cluster), rng: &mut Rng, shared: &Shared) {
+    let let_clients_run = || {
+        let enough = shared.requests.load(Ordering::Relaxed) + REQUESTS_PER_PHASE;
+        eventually("clients to run", || (shared.requests.load(Ordering::Relaxed) >= enough).then_some(()));
+    };
+    let one = rng.below(NODES.len());
+    let other = (one + 1 + rng.below(NODES.len() - 1)) % NODES.len();
+    let rest: Vec<usize> = (0..NODES.len()).filter(|it| ![one, other].contains(it)).collect();
+    eprintln!("{:?}: {fault:?}, {} and {}", shared.began.elapsed(), NODES[one], NODES[other]);
+    match fault {
+        Fault::Pause => cluster.nodes[one].signal(Signal::STOP),
+        Fault::CutLink => net.cut(one, other),
+        Fault::Partition => net.split(&[one, other], &rest),
+        Fault::Crash => cluster.nodes[one].kill(),
+        Fault::FullRestart => cluster.nodes.iter_mut().for_each(Node::kill),
+    }
+    let_clients_run();
+    match fault {
+        Fault::Pause => cluster.nodes[one].signal(Signal::CONT),
+        Fault::CutLink | Fault::Partition => net.heal(),
+        Fault::Crash => cluster.nodes[one].start(),
+        Fault::FullRestart => cluster.nodes.iter_mut().for_each(Node::start),
+    }
+    (0..NODES.len()).for_each(|node| cluster.wait_until_up(node, &NODES));
+    let_clients_run();
+}
+
+fn check_registers(steps: &[(usize, Step)]) {
+    let writes = steps.iter().filter(|(_, it)| it.answered.is_some() && it.left.is_some()).count();
+    eprintln!("{} register requests, {writes} acknowledged writes", steps.len());
+    assert!(writes >= 20, "too few writes succeeded");
+    for key in steps.iter().map(|(key, _)| *key).collect::<BTreeSet<_>>() {
+        let of_key: Vec<Step> = steps.iter().filter(|it| it.0 == key).map(|it| it.1.clone()).collect();
+        if let Err(stuck) = one_order(&of_key) {
+            panic!("register {key} is not linearizable at {stuck:#?}\nhistory: {of_key:?}");
+        }
+    }
+}
+
+/// Every acknowledged add has a sum of its own, sums follow real time, and the total counts each add
+/// at most once.
+fn check_counters(adds: &[(usize, Exchange)], observer: &mut Client) {
+    assert!(adds.iter().filter(|(_, add)| add.answer.is_some()).count() >= 20, "too few adds");
+    for key in adds.iter().map(|(key, _)| *key).collect::<BTreeSet<_>>() {
+        let of_key = || adds.iter().filter(|it| it.0 == key).map(|(_, add)| add);
+        let mut acknowledged: Vec<_> = of_key().filter_map(|it| Some((number(it)?, it))).collect();
+        acknowledged.sort_by_key(|(sum, _)| *sum);
+        for (at, (sum, add)) in acknowledged.iter().enumerate() {
+            for (higher, later) in &acknowledged[at + 1..] {
+                assert!(higher > sum, "counter {key} returned {sum} twice");
+                assert!(later.answered > add.sent, "counter {key} returned {sum} after {higher}");
+            }
+        }
+        let unknown = of_key().filter(|add| add.answer.is_none() && add.may_be_applied).count();
+        let total = number(&observer.get(&format!("registers/sum{key}?"))).unwrap();
+        let least = acknowledged.last().map_or(0, |(sum, _)| *sum);
+        let permitted = least..=acknowledged.len() + unknown;
+        assert!(permitted.contains(&total), "counter {key} is {total}, not within {permitted:?}");
+    }
+}
+
+/// No two acquisitions are closer than the TTL, and revisions follow their order.
+fn check_locks(acquired: Vec<Exchange>) {
+    assert!(acquired.len() >= 3, "the lock was acquired only {} times", acquired.len());
+    let revision = |it: &Exchange| it.answer.as_ref()?.header("kvd-revision").parse::<u64>().ok();
+    for (at, one) in acquired.iter().enumerate() {
+        for other in &acquired[at + 1..] {
+            let may_precede = |first: &Exchange, second: &Exchange| {
+                let revisions = revision(first).zip(revision(second));
+                first.sent + LOCK_TTL <= second.answered && revisions.is_none_or(|(a, b)| a < b)
+            };
+            assert!(
+                may_precede(one, other) || may_precede(other, one),
+                "two lock holders: {:?}",
+                [one, other].map(|it| (it.sent, it.answered, revision(it)))
+            );
+        }
+    }
+}
+
+/// A lock that all replicas hold when they crash expires within the documented bounds.
+fn check_expiry_after_restart(cluster: &mut Cluster, observer: &mut Client) {
+    const TTL: Duration = Duration::from_secs(3);
+    tests::one_of_three("a lock to expire in time", || {
+        let put = eventually("the lock to be acquired", || {
+            let put = observer.request("PUT", "locks/last?w=3&", Some(("kvd-ttl", "3s")), "held");
+            Some(put).filter(|put| status(put) == Some(204))
+        });
+        cluster.nodes.iter_mut().for_each(Node::kill);
+        cluster.nodes.iter_mut().for_each(Node::start);
+        (0..NODES.len()).for_each(|node| cluster.wait_until_up(node, &NODES));
+        let (restarted, mut last_held) = (observer.shared.began.elapsed(), Duration::ZERO);
+        let released = eventually("the lock to expire", || {
+            let get = observer.get("locks/last?");
+            if status(&get) == Some(200) {
+                last_held = get.sent;
+            }
+            (status(&get) == Some(404)).then_some(get.answered)
+        });
+        assert!(released >= put.sent + TTL, "the lock expired after {:?}", released - put.sent);
+        match last_held <= restarted + TTL + EXPIRY_DELAY_MAX {
+            true => Ok(()),
+            false => Err(format!("still held {:?} after the restart", last_held - restarted)),
+        }
+    });
+}

@@ -1,0 +1,156 @@
+//! Seeded generation of steps.
+
+use crate::coverage::Coverage;
+use crate::spec::Spec;
+use crate::step::{
+    ForeignHeader, HOUR_MS, IdForm, KEYS, Keyspace, MAX_TTL_MS, Op, Opt, SHORT_TTL_MS, Setting,
+    Step, Transport,
+};
+use tests::rng::Rng;
+
+const SEQUENCE_STEPS: usize = 40;
+
+/// Relative frequencies. Operations that start a process or wait are rare.
+const WEIGHTS: [(Op, usize); 17] = [
+    (Op::Get, 3000),
+    (Op::Head, 800),
+    (Op::Put, 2400),
+    (Op::Delete, 1100),
+    (Op::Touch, 400),
+    (Op::Add, 900),
+    (Op::Batch, 400),
+    (Op::List, 100),
+    (Op::Resend, 900),
+    (Op::Collect, 8),
+    (Op::Sadd, 6),
+    (Op::Srem, 6),
+    (Op::Smembers, 4),
+    (Op::Dump, 12),
+    (Op::Load, 12),
+    (Op::Backup, 2),
+    (Op::Restore, 6),
+];
+
+pub(crate) struct Generator<'a> {
+    pub(crate) spec: &'a Spec,
+    pub(crate) keyspace: &'a Keyspace,
+    pub(crate) rng: Rng,
+}
+
+impl Generator<'_> {
+    /// A random sequence. While combinations remain untested, some of its steps aim at them.
+    pub(crate) fn sequence(&mut self, coverage: &Coverage) -> Vec<Step> {
+        let mut planned = coverage.clone();
+        let step = |_| {
+            if !planned.is_complete() && self.rng.percent(40) {
+                let candidates: Vec<Step> = (0..30).map(|_| self.any_step()).collect();
+                let gain = |step: &Step| planned.gain(self.keyspace, step);
+                if let Some(best) = candidates.into_iter().filter(|it| gain(it) > 0).max_by_key(gain)
+                {
+                    planned.record(self.keyspace, &best, None);
+                    return best;
+                }
+            }
+            self.typical_step()
+        };
+        (0..SEQUENCE_STEPS).map(step).collect()
+    }
+
+    /// A step drawn uniformly from all combinations.
+    fn any_step(&mut self) -> Step {
+        let op = self.pick(&Op::SPECIFIED);
+        let transport = self.pick(&self.spec.transports(op));
+        self.step(op, transport, 8)
+    }
+
+    fn typical_step(&mut self) -> Step {
+        let total = WEIGHTS.iter().map(|(_, weight)| weight).sum();
+        let mut ticket = self.rng.below(total);
+        let is_drawn = |(_, weight): &&(Op, usize)| match ticket.checked_sub(*weight) {
+            Some(rest) => {
+                ticket = rest;
+                false
+            }
+            None => true,
+        };
+        let op = WEIGHTS.iter().find(is_drawn).unwrap().0;
+        if matches!(op, Op::Resend | Op::Collect) {
+            return Step { settings: Vec::new(), ..self.step(op, Transport::Http, 0) };
+        }
+        let mut transports = self.spec.transports(op);
+        if transports.len() > 1 && self.rng.below(100) > 0 {
+            transports.retain(|transport| *transport != Transport::Kvctl);
+        }
+        let transport = self.pick(&transports);
+        self.step(op, transport, 1)
+    }
+
+    /// `invalid_percent` is the probability of each option that the specification rejects.
+    fn step(&mut self, op: Op, transport: Transport, invalid_percent: u8) -> Step {
+        let mut settings = Vec::new();
+        for option in Opt::ALL {
+            let percent = match op {
+                Op::Resend | Op::Collect => 0,
+                _ if !transport.can_send(op, option) => 0,
+                _ if !self.spec.accepts(op, option, transport, self.keyspace.kind) => invalid_percent,
+                _ if option == Opt::RequestId => 60,
+                _ => 25,
+            };
+            if self.rng.percent(percent) {
+                settings.push(self.setting(op, transport, option));
+            }
+        }
+        let has_header = transport == Transport::Http && self.rng.percent(2);
+        let header = self.pick(&[ForeignHeader::ContentRange, ForeignHeader::GrpcContentType]);
+        Step {
+            op,
+            transport,
+            at_replica: self.rng.percent(50),
+            key: self.rng.below(KEYS),
+            variant: self.rng.below(1000),
+            settings,
+            is_retry: self.rng.percent(if op == Op::Resend { 60 } else { 10 }),
+            header: has_header.then_some(header),
+        }
+    }
+
+    fn setting(&mut self, op: Op, transport: Transport, option: Opt) -> Setting {
+        use Setting::*;
+        let age = self.pick(&[0, 0, 0, 1, 1, 2, 3, 6]);
+        let quorum = self.pick(&[1, 1, 2, 3, 3, 3, 4]);
+        match option {
+            // The empty context is a documented no-op in other operations.
+            Opt::Context if !matches!(op, Op::Put | Op::Delete | Op::Batch) => ContextOfAnotherKey,
+            Opt::Context => match self.rng.below(10) {
+                0 => ContextOfAnotherKey,
+                1..=3 => EmptyContext,
+                _ => Context(age),
+            },
+            Opt::Condition => {
+                let all = [IfUnchanged(age), IfAbsent, IfPresent, IfAnyOf(age, 4), IfChanged(age)];
+                let sendable = match transport {
+                    Transport::Http => 5,
+                    Transport::Grpc => 3,
+                    Transport::Kvctl if op == Op::Delete => 1,
+                    Transport::Kvctl => 2,
+                };
+                self.pick(&all[..sendable])
+            }
+            Opt::Ttl if matches!(op, Op::Put | Op::Touch) && self.rng.percent(12) => {
+                Ttl(SHORT_TTL_MS)
+            }
+            Opt::Ttl => Ttl(self.pick(&[0, HOUR_MS / 2, MAX_TTL_MS, MAX_TTL_MS + 1])),
+            Opt::RequestId => {
+                use IdForm::*;
+                RequestId(self.pick(&[Random, Random, UuidV7, UuidV7, Sequence, Sequence, Delayed]))
+            }
+            Opt::R => R(quorum),
+            Opt::W => W(quorum),
+            Opt::Strict => Strict(self.rng.percent(70)),
+        }
+    }
+
+    fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
+        choices[self.rng.below(choices.len())]
+    }
+}

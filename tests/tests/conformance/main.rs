@@ -1,0 +1,22 @@
+//! Checks a real five-node cluster against docs/semantics.md.
+//!
+//! - `sequential` compares whole responses with a reference model, one request at a time.
+//! - `faults` runs concurrent clients while nodes pause, lose links and restart, and checks their
+//!   histories.
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+mod client;
+mod coverage;
+mod faults;
+mod generator;
+mod model;
+mod request;
+mod runner;
+mod sequential;
+mod spec;
+mod step;
+
+/// The size of a run, from an environment variable.
+fn run_size(variable: &str, default: usize) -> usize {
+    std::env::var(variable).map_or(default, |size| size.parse().unwrap())
+}

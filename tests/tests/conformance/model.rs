@@ -1,0 +1,554 @@
+//! The reference model of one key, written from docs/semantics.md. It shares no code with kvd.
+//!
+//! Where the specification leaves a choice, such as whether a tombstone has been collected yet, the
+//! model returns every permitted transition. The runner keeps those that match the cluster.
+
+use crate::request::{Action, Condition, Context, Request, Response, Seen, Status, Value, WriteId};
+use crate::spec::Spec;
+use crate::step::{
+    ForeignHeader, GC_AFTER_MS, Keyspace, Kind, MAX_TTL_MS, Op, SHORT_TTL_MS,
+    Transport, TtlPolicy,
+};
+use bytes::Bytes;
+use std::ops::RangeInclusive;
+
+/// Codes for an option or operation that is not supported.
+const UNSUPPORTED: [&str; 2] = ["ARGUMENT_INVALID", "USAGE"];
+
+/// A request ID and the index of the item in its request.
+type RequestId = (u128, usize);
+
+#[derive(Clone, PartialEq, Debug)]
+struct Version {
+    write: WriteId,
+    bytes: Bytes,
+    /// A range until the cluster first reports the exact time; `0..=0` means no expiry.
+    expires_at_ms: RangeInclusive<u64>,
+    /// A range, because a restored value has whatever time it had left.
+    ttl_ms: RangeInclusive<u64>,
+    request: Option<RequestId>,
+    /// Unknown until the cluster first reports it.
+    dot: Option<(u64, u64)>,
+    /// A bulk command may keep an equal value instead of writing it again.
+    may_be_kept: bool,
+}
+
+#[derive(Clone, PartialEq, Debug)]
+enum Verdict {
+    Written(WriteId, Option<i64>),
+    NothingToDelete,
+    Refused(&'static str),
+}
+
+/// One possible state of a key.
+#[derive(Clone, Default, PartialEq, Debug)]
+pub(crate) struct State {
+    values: Vec<Version>,
+    last_write: WriteId,
+    /// The revision of the last write, once it is known; and the highest revision seen.
+    revision: Option<u64>,
+    revision_max: u64,
+    history: Vec<(RequestId, Verdict)>,
+    /// Whether the key has never been written or its tombstone has been collected.
+    is_blank: bool,
+    has_collected_writes: bool,
+    last_write_ms: u64,
+    /// The context that a get returns.
+    etag: Bytes,
+}
+
+/// A permitted response to one item.
+#[derive(Clone, Default, Debug)]
+pub(crate) struct Expected {
+    status: Status,
+    /// Whether the response shows the key's values.
+    is_read: bool,
+    sum: Option<i64>,
+    revision: Revision,
+    /// The meaning of the context in the response, if the model tracks it.
+    pub(crate) seen: Option<Seen>,
+}
+
+#[derive(Clone, Copy, Default, Debug)]
+enum Revision {
+    #[default]
+    Unspecified,
+    OfLastWrite,
+    None,
+}
+
+/// One item of a request that the cluster has executed.
+pub(crate) struct Call<'a> {
+    pub(crate) spec: &'a Spec,
+    pub(crate) keyspace: &'a Keyspace,
+    pub(crate) request: &'a Request,
+    pub(crate) index: usize,
+    pub(crate) write: WriteId,
+    /// When the request was sent and answered, in Unix milliseconds.
+    pub(crate) times: RangeInclusive<u64>,
+}
+
+type Transition = (Expected, State);
+
+impl Call<'_> {
+    fn action(&self) -> &Action {
+        &self.request.items[self.index].action
+    }
+
+    fn condition(&self) -> Option<&Condition> {
+        self.request.condition.as_ref().filter(|_| self.index == 0)
+    }
+
+    /// A condition takes precedence over the context.
+    fn context(&self) -> Option<&Context> {
+        self.request.context.as_ref().filter(|_| self.index == 0 && self.condition().is_none())
+    }
+
+    fn id(&self) -> Option<RequestId> {
+        let index = if self.request.op == Op::Batch { self.index + 1 } else { 0 };
+        self.request.id.map(|id| (id, index))
+    }
+
+    fn ttl_ms(&self) -> u64 {
+        self.request.ttl_ms.unwrap_or(self.keyspace.default_ttl_ms())
+    }
+
+    fn version(&self, bytes: &Bytes, ttl_ms: u64) -> Version {
+        self.version_within(bytes, ttl_ms..=ttl_ms)
+    }
+
+    fn version_within(&self, bytes: &Bytes, ttl_ms: RangeInclusive<u64>) -> Version {
+        let expires_at_ms = match ttl_ms.end() {
+            0 => 0..=0,
+            _ => self.times.start() + ttl_ms.start()..=self.times.end() + ttl_ms.end(),
+        };
+        Version {
+            write: self.write,
+            bytes: bytes.clone(),
+            expires_at_ms,
+            ttl_ms,
+            request: self.id(),
+            dot: None,
+            may_be_kept: false,
+        }
+    }
+
+    /// The codes for everything that is wrong with the request whatever the key holds.
+    fn violations(&self) -> Vec<&'static str> {
+        let Self { spec, keyspace, request, .. } = self;
+        let (op, is_http) = (request.op, request.transport == Transport::Http);
+        let is_write = !matches!(self.action(), Action::Read);
+        // A gRPC batch carries its options in each item.
+        let is_whole = op != Op::Batch || is_http || self.index == 0;
+        let accepts = |option: &_| spec.accepts(op, *option, request.transport, keyspace.kind);
+        let is_unsupported = !spec.allows(op, keyspace)
+            || (is_whole && !request.options.iter().all(accepts))
+            || (is_write && matches!(self.condition(), Some(Condition::Changed(_))))
+            || (request.header == Some(ForeignHeader::ContentRange)
+                && !matches!(op, Op::Get | Op::Head | Op::List))
+            || (is_write && request.strict == Some(false) && keyspace.kind == Kind::Linearizable)
+            || (is_write
+                && keyspace.ttl == TtlPolicy::Max
+                && !(1..=MAX_TTL_MS).contains(&self.ttl_ms()));
+        let mut codes = if is_unsupported { UNSUPPORTED.to_vec() } else { Vec::new() };
+        if (request.r > Some(3) && (is_http || !is_write)) || (request.w > Some(3) && is_write) {
+            codes.push("QUORUM_INVALID");
+        }
+        if self.context().is_some_and(|it| it.key != request.items[0].key) {
+            codes.push("CONTEXT_MISMATCH");
+        }
+        codes
+    }
+}
+
+impl State {
+    pub(crate) fn new(now_ms: u64) -> Self {
+        Self { is_blank: true, last_write_ms: now_ms, ..Self::default() }
+    }
+
+    pub(crate) fn has_value(&self) -> bool {
+        !self.values.is_empty()
+    }
+
+    pub(crate) fn has_short_lived_value(&self) -> bool {
+        self.values.iter().any(|version| *version.ttl_ms.end() == SHORT_TTL_MS)
+    }
+
+    /// The values and their expiry times, as a dump or a backup must save them.
+    pub(crate) fn snapshot(&self) -> Vec<(Bytes, u64)> {
+        self.values.iter().map(|it| (it.bytes.clone(), *it.expires_at_ms.start())).collect()
+    }
+
+    /// What a client that reads the key has seen.
+    pub(crate) fn seen(&self) -> Seen {
+        let values = self.values.iter().map(|version| version.write).collect();
+        Seen { values, version: Some(self.last_write) }
+    }
+
+    /// Lets the short TTL pass.
+    pub(crate) fn expire(&mut self) {
+        self.values.retain(|version| *version.ttl_ms.end() != SHORT_TTL_MS);
+        (self.last_write, self.revision) = (self.last_write + 1, None);
+    }
+
+    /// Every permitted response and next state.
+    pub(crate) fn transitions(&self, call: &Call) -> Vec<Transition> {
+        let mut all = self.apply(call);
+        if !self.has_value() && call.times.end() - self.last_write_ms >= GC_AFTER_MS {
+            let has_collected_writes = self.has_collected_writes || !self.is_blank;
+            let collected =
+                Self { history: Vec::new(), is_blank: true, has_collected_writes, ..self.clone() };
+            all.extend(collected.apply(call));
+        }
+        all
+    }
+
+    fn apply(&self, call: &Call) -> Vec<Transition> {
+        let mut codes = call.violations();
+        let valid = match call.action() {
+            Action::Read => vec![self.read(call)],
+            Action::Touch => vec![self.touch(call)],
+            Action::AddMember | Action::RemoveMember => self.change_member(call),
+            Action::Load(bytes) => {
+                let has_same = self.values.len() == 1 && self.values[0].bytes == bytes;
+                let kept = (has_same && call.request.ttl_ms.is_none()).then(|| self.unchanged());
+                let loaded = self.replaced(call, vec![call.version(bytes, call.ttl_ms())]);
+                kept.into_iter().chain([loaded]).collect()
+            }
+            Action::Restore(saved) => self.restore(call, saved),
+            _ if call.keyspace.kind == Kind::Linearizable => self.write_register(call),
+            Action::Add(by) => self.add_part(call, *by),
+            Action::Put(_) | Action::Delete => vec![self.write_siblings(call)],
+        };
+        if codes.is_empty() {
+            return valid;
+        }
+        for (expected, _) in &valid {
+            if let Status::Rejected(more) = &expected.status {
+                codes.extend(more);
+            }
+        }
+        // kvctl leaves these options to the server, and sends nothing if there is nothing to write.
+        let may_skip = call.request.transport == Transport::Kvctl
+            && (call.request.w.is_some() || call.request.strict.is_some());
+        let skipped = valid.iter().any(|(_, next)| may_skip && next.values == self.values);
+        let rejected = (Expected { status: Status::Rejected(codes), ..Expected::default() }, self.clone());
+        skipped.then(|| self.unchanged()).into_iter().chain([rejected]).collect()
+    }
+
+    fn unchanged(&self) -> Transition {
+        (Expected::default(), self.clone())
+    }
+
+    fn answered(&self, status: Status) -> Transition {
+        (Expected { status, ..Expected::default() }, self.clone())
+    }
+
+    fn refused(&self, code: &'static str) -> Transition {
+        self.answered(Status::Rejected(vec![code]))
+    }
+
+    /// A write that leaves exactly these values.
+    fn replaced(&self, call: &Call, values: Vec<Version>) -> Transition {
+        let next = Self {
+            values,
+            last_write: call.write,
+            revision: None,
+            is_blank: false,
+            last_write_ms: *call.times.start(),
+            ..self.clone()
+        };
+        let revision = match call.keyspace.kind {
+            Kind::Linearizable => Revision::OfLastWrite,
+            _ => Revision::None,
+        };
+        (Expected { revision, ..Expected::default() }, next)
+    }
+
+    fn read(&self, call: &Call) -> Transition {
+        let is_current = |context: &Context| context.bytes == self.etag;
+        match call.condition().filter(|_| self.values.len() == 1) {
+            Some(Condition::Absent) => self.answered(Status::NotModified),
+            Some(Condition::Changed(tag)) if is_current(tag) => self.answered(Status::NotModified),
+            Some(Condition::Unchanged(tags)) if !tags.iter().any(is_current) => {
+                self.refused("CONDITION_FAILED")
+            }
+            _ => {
+                let seen = Some(self.seen());
+                (Expected { is_read: true, seen, ..Expected::default() }, self.clone())
+            }
+        }
+    }
+
+    fn touch(&self, call: &Call) -> Transition {
+        match &self.values[..] {
+            [] => self.refused("KEY_UNKNOWN"),
+            [only] => {
+                let touched = Version { request: None, ..call.version(&only.bytes, call.ttl_ms()) };
+                self.replaced(call, vec![touched])
+            }
+            _ => self.refused("TOO_MANY_SIBLINGS"),
+        }
+    }
+
+    fn change_member(&self, call: &Call) -> Vec<Transition> {
+        match call.action() {
+            Action::AddMember if self.values.iter().any(|it| !it.bytes.is_empty()) => {
+                vec![self.refused("HAS_VALUE")]
+            }
+            Action::AddMember => {
+                let added = self.replaced(call, vec![call.version(&Bytes::new(), call.ttl_ms())]);
+                let never_expires = |it: &Version| it.expires_at_ms == (0..=0);
+                let is_same =
+                    self.has_value() && call.ttl_ms() == 0 && self.values.iter().all(never_expires);
+                is_same.then(|| self.unchanged()).into_iter().chain([added]).collect()
+            }
+            _ if self.has_value() => vec![self.replaced(call, Vec::new())],
+            _ => vec![self.unchanged()],
+        }
+    }
+
+    /// Expiry times travel as TTLs, so they may move by as much as the command takes.
+    fn restore(&self, call: &Call, saved: &[(Bytes, u64)]) -> Vec<Transition> {
+        let drift_ms = call.times.end() - call.times.start();
+        let version = |(offset, (bytes, at_ms)): (usize, &(Bytes, u64))| Version {
+            write: call.write + offset,
+            expires_at_ms: if *at_ms == 0 { 0..=0 } else { *at_ms..=at_ms + drift_ms },
+            ttl_ms: at_ms.saturating_sub(*call.times.end())..=at_ms.saturating_sub(*call.times.start()),
+            may_be_kept: true,
+            ..call.version(bytes, 0)
+        };
+        let restored = self.replaced(call, saved.iter().enumerate().map(version).collect());
+        // A value that an earlier restore wrote has already moved by that much.
+        let is_close = |a: u64, b: u64| (a == 0) == (b == 0) && a.abs_diff(b) <= 60_000;
+        let is_same = |a: &(Bytes, u64), b: &(Bytes, u64)| a.0 == b.0 && is_close(a.1, b.1);
+        let kept = pairing(&self.snapshot(), saved, is_same).map(|_| self.unchanged());
+        kept.into_iter().chain([restored]).collect()
+    }
+
+    /// A put or delete where concurrent values are kept or the newest wins.
+    fn write_siblings(&self, call: &Call) -> Transition {
+        let is_put = matches!(call.action(), Action::Put(_));
+        let mut seen = match call.context() {
+            _ if call.keyspace.kind == Kind::Newest => self.seen(),
+            None => self.seen(),
+            Some(empty)
+                if empty.bytes.is_empty() && !is_put && call.request.transport != Transport::Http =>
+            {
+                // A blind delete removes everything, but its client has still seen nothing.
+                let (expected, next) = self.replaced(call, Vec::new());
+                return (Expected { seen: Some(Seen::default()), ..expected }, next);
+            }
+            Some(context) => context.seen.clone(),
+        };
+        let is_earlier_attempt = |it: &&Version| it.request.is_some() && it.request == call.id();
+        let earlier = self.values.iter().find(is_earlier_attempt);
+        if let Some(earlier) = earlier.filter(|_| call.keyspace.kind == Kind::Siblings) {
+            seen.values.insert(earlier.write);
+            return (Expected { seen: Some(seen), ..Expected::default() }, self.clone());
+        }
+        let mut values = self.values.clone();
+        values.retain(|version| !seen.values.contains(&version.write));
+        if let Action::Put(bytes) = call.action() {
+            values.push(call.version(bytes, call.ttl_ms()));
+            seen.values.insert(call.write);
+        } else if !self.has_value() {
+            return (Expected { seen: Some(seen), ..Expected::default() }, self.clone());
+        }
+        let (expected, next) = self.replaced(call, values);
+        (Expected { seen: Some(seen), ..expected }, next)
+    }
+
+    fn sum(&self) -> Option<i64> {
+        self.values.iter().map(|version| number(&version.bytes)).sum()
+    }
+
+    fn recorded(&self, call: &Call) -> Option<&Verdict> {
+        self.history.iter().find(|(id, _)| Some(*id) == call.id()).map(|(_, verdict)| verdict)
+    }
+
+    fn record(&mut self, call: &Call, verdict: Verdict) {
+        self.history.extend(call.id().map(|id| (id, verdict)));
+    }
+
+    /// An add where concurrent values are kept: it changes the coordinator's value or creates one.
+    fn add_part(&self, call: &Call, by: i64) -> Vec<Transition> {
+        if self.recorded(call).is_some() {
+            return vec![(Expected { sum: self.sum(), ..Expected::default() }, self.clone())];
+        }
+        let Some(sum) = self.sum() else { return vec![self.refused("NOT_A_NUMBER")] };
+        let with_part = |part: usize| {
+            let mut values = self.values.clone();
+            let before = (part < values.len()).then(|| values.remove(part));
+            let number = before.map_or(0, |it| number(&it.bytes).unwrap()) + by;
+            values.push(call.version(&number.to_string().into(), call.ttl_ms()));
+            let (expected, mut next) = self.replaced(call, values);
+            next.record(call, Verdict::Written(call.write, None));
+            let seen = Some(Seen { values: [call.write].into(), version: None });
+            (Expected { sum: Some(sum + by), seen, ..expected }, next)
+        };
+        (0..=self.values.len()).map(with_part).collect()
+    }
+
+    /// A put, delete or add in a linearizable keyspace.
+    fn write_register(&self, call: &Call) -> Vec<Transition> {
+        if let Some(verdict) = self.recorded(call) {
+            return vec![self.result(verdict)];
+        }
+        let unknown = self.answered(Status::Unknown);
+        let is_retry = call.request.is_retry;
+        let is_fenced = self.history.iter().any(|(later, _)| supersedes(*later, call.id()));
+        if is_fenced || (is_retry && self.has_collected_writes) {
+            return vec![unknown];
+        }
+        let (verdict, mut next) = self.evaluate(call);
+        next.record(call, verdict.clone());
+        // The server may not be able to rule out that this key's tombstone was collected.
+        is_retry.then_some(unknown).into_iter().chain([next.result(&verdict)]).collect()
+    }
+
+    fn evaluate(&self, call: &Call) -> (Verdict, Self) {
+        let matches = |context: &Context| match &context.seen {
+            _ if context.bytes.is_empty() => self.is_blank,
+            Seen { version: None, .. } => false,
+            Seen { version, values } => {
+                *version == Some(self.last_write) || (self.is_blank && values.is_empty())
+            }
+        };
+        let holds = match (call.condition(), call.context()) {
+            (Some(Condition::Absent), _) => !self.has_value(),
+            (Some(Condition::Present), _) => self.has_value(),
+            (Some(Condition::Unchanged(contexts)), _) => contexts.iter().any(matches),
+            (None, Some(it)) if !it.bytes.is_empty() => matches(it),
+            (None, Some(it)) if call.request.transport == Transport::Http => matches(it),
+            _ => true,
+        };
+        let written =
+            |values, sum| (Verdict::Written(call.write, sum), self.replaced(call, values).1);
+        match (call.action(), self.sum()) {
+            _ if !holds => (Verdict::Refused("CONDITION_FAILED"), self.clone()),
+            (Action::Put(bytes), _) => written(vec![call.version(bytes, call.ttl_ms())], None),
+            (Action::Add(_), None) => (Verdict::Refused("NOT_A_NUMBER"), self.clone()),
+            (Action::Add(by), Some(number)) => {
+                let sum = number + by;
+                let mut counter = call.version(&sum.to_string().into(), call.ttl_ms());
+                if let Some(Version { ttl_ms, .. }) = self.values.first() {
+                    counter = call.version_within(&counter.bytes, ttl_ms.clone());
+                }
+                written(vec![counter], Some(sum))
+            }
+            _ if self.has_value() => written(Vec::new(), None),
+            _ => (Verdict::NothingToDelete, self.clone()),
+        }
+    }
+
+    /// The response to a request with this verdict, whether it is the first attempt or not.
+    fn result(&self, verdict: &Verdict) -> Transition {
+        let (sum, revision, seen) = match *verdict {
+            Verdict::Refused(code) => return self.refused(code),
+            Verdict::Written(write, sum) if write == self.last_write => {
+                (sum, Revision::OfLastWrite, self.seen())
+            }
+            Verdict::Written(_, sum) => (sum, Revision::None, Seen::default()),
+            Verdict::NothingToDelete if self.has_value() => (None, Revision::None, Seen::default()),
+            Verdict::NothingToDelete => (None, Revision::Unspecified, self.seen()),
+        };
+        (Expected { sum, revision, seen: Some(seen), ..Expected::default() }, self.clone())
+    }
+
+    /// Compares a response with the expected one, and learns the values that only the cluster can
+    /// choose. `self` is the state after the transition.
+    pub(crate) fn accepts(&mut self, kind: Kind, expected: &Expected, actual: &Response) -> bool {
+        match (&expected.status, &actual.status) {
+            (Status::Rejected(allowed), Status::Rejected(codes)) => {
+                return codes.iter().any(|code| allowed.contains(code));
+            }
+            (Status::Ok, Status::Ok) => {}
+            (expected, actual) => return expected == actual,
+        }
+        if expected.is_read {
+            return self.accepts_values(kind, actual).is_some();
+        }
+        let is_revision_right = match (expected.revision, actual.revision) {
+            (Revision::Unspecified, _) | (_, None) => true,
+            (Revision::None, Some(revision)) => revision == 0,
+            (Revision::OfLastWrite, Some(revision)) => self.accepts_revision(revision),
+        };
+        is_revision_right
+            && expected.sum.is_none_or(|sum| actual.sum == Some(sum))
+            && actual.siblings.is_none_or(|count| count.max(1) == self.values.len().max(1) as u64)
+    }
+
+    fn accepts_revision(&mut self, revision: u64) -> bool {
+        let is_right = self.revision.map_or(revision > self.revision_max, |it| it == revision);
+        (self.revision, self.revision_max) = (Some(revision), revision);
+        is_right
+    }
+
+    /// For each value of the model, the index of the matching value in the response.
+    fn accepts_values(&mut self, kind: Kind, actual: &Response) -> Option<Vec<usize>> {
+        if actual.is_lower_bound {
+            return (self.values.len() >= actual.values.len()).then(Vec::new);
+        }
+        let fits = |version: &Version, value: &Value| {
+            value.bytes.as_ref().is_none_or(|bytes| *bytes == version.bytes)
+                && value.size.is_none_or(|size| size == version.bytes.len() as u64)
+                && value.expires_at_ms.is_none_or(|at| version.expires_at_ms.contains(&at))
+                && value.dot.zip(version.dot).is_none_or(|(actual, known)| actual == known)
+        };
+        let order = pairing(&self.values, &actual.values, fits)?;
+        let mut revisions = actual.values.iter().filter_map(|value| value.revision);
+        let is_right = |revision| match kind {
+            Kind::Linearizable => self.accepts_revision(revision),
+            _ => revision == 0,
+        };
+        revisions.all(is_right).then_some(order)
+    }
+
+    /// Compares the state with a read of all replicas, and learns the exact expiry times and dots.
+    pub(crate) fn confirm(&mut self, kind: Kind, before: &Self, actual: &Response) -> bool {
+        let Some(order) = self.accepts_values(kind, actual) else { return false };
+        for (version, at) in self.values.iter_mut().zip(order) {
+            let Value { dot, expires_at_ms, .. } = actual.values[at];
+            if let Some(old) = before.values.iter().find(|old| old.dot == dot) {
+                if version.dot.is_none() && !version.may_be_kept {
+                    return false; // the write was acknowledged, but the old value is still there
+                }
+                *version = old.clone();
+            }
+            let expires_at_ms = expires_at_ms.unwrap();
+            (version.dot, version.expires_at_ms) = (dot, expires_at_ms..=expires_at_ms);
+        }
+        self.etag = actual.context.clone().unwrap();
+        true
+    }
+}
+
+fn number(bytes: &[u8]) -> Option<i64> {
+    str::from_utf8(bytes).ok()?.parse().ok()
+}
+
+/// Whether both IDs consist of the same client ID and a sequence number, and `later` is higher.
+fn supersedes((later, later_item): RequestId, earlier: Option<RequestId>) -> bool {
+    let Some((earlier, item)) = earlier else { return false };
+    let digits = format!("{earlier:032x}").into_bytes();
+    let is_uuid_v7 = digits[12] == b'7' && b"89ab".contains(&digits[16]);
+    (later_item, item) == (0, 0) && later >> 64 == earlier >> 64 && later > earlier && !is_uuid_v7
+}
+
+/// A one-to-one assignment of `right` to `left` in which every pair fits.
+fn pairing<A, B>(left: &[A], right: &[B], fits: impl Fn(&A, &B) -> bool) -> Option<Vec<usize>> {
+    fn extend(order: &mut Vec<usize>, size: usize, fits: &dyn Fn(usize, usize) -> bool) -> bool {
+        order.len() == size
+            || (0..size).any(|next| {
+                if order.contains(&next) || !fits(order.len(), next) {
+                    return false;
+                }
+                order.push(next);
+                extend(order, size, fits) || order.pop().is_none()
+            })
+    }
+    let mut order = Vec::new();
+    let fits = |a: usize, b: usize| fits(&left[a], &right[b]);
+    (left.len() == right.len() && extend(&mut order, left.len(), &fits)).then_some(order)
+}

@@ -1,0 +1,149 @@
+//! Requests and responses in a form that does not depend on the transport.
+
+use crate::step::{ForeignHeader, KEYS, Op, Opt, Transport};
+use bytes::Bytes;
+use std::collections::BTreeSet;
+
+/// Identifies a write in the model.
+pub(crate) type WriteId = usize;
+
+/// A context from a response, and what it means to the model.
+#[derive(Clone, Default, PartialEq, Debug)]
+pub(crate) struct Context {
+    pub(crate) bytes: Bytes,
+    pub(crate) key: usize,
+    pub(crate) seen: Seen,
+}
+
+#[derive(Clone, Default, PartialEq, Debug)]
+pub(crate) struct Seen {
+    /// The values that the client saw.
+    pub(crate) values: BTreeSet<WriteId>,
+    /// In a linearizable keyspace, the last write; 0 if there was none. `None` matches nothing.
+    pub(crate) version: Option<WriteId>,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) enum Condition {
+    Absent,
+    Present,
+    Unchanged(Vec<Context>),
+    Changed(Context),
+}
+
+/// What a request does to one key.
+#[derive(Clone, Debug)]
+pub(crate) enum Action {
+    Read,
+    Put(Bytes),
+    Delete,
+    Touch,
+    Add(i64),
+    AddMember,
+    RemoveMember,
+    /// Loads a row that has no expiry time of its own.
+    Load(Bytes),
+    /// Restores values and their expiry times from a dump or a backup.
+    Restore(Vec<(Bytes, u64)>),
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Item {
+    pub(crate) key: usize,
+    pub(crate) action: Action,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Request {
+    pub(crate) op: Op,
+    pub(crate) transport: Transport,
+    pub(crate) node: usize,
+    pub(crate) keyspace: String,
+    /// The key group that belongs to this sequence.
+    pub(crate) group: String,
+    pub(crate) items: Vec<Item>,
+    pub(crate) options: Vec<Opt>,
+    /// The context and the condition apply to the first item only.
+    pub(crate) context: Option<Context>,
+    pub(crate) condition: Option<Condition>,
+    pub(crate) ttl_ms: Option<u64>,
+    pub(crate) id: Option<u128>,
+    pub(crate) is_retry: bool,
+    pub(crate) r: Option<u32>,
+    pub(crate) w: Option<u32>,
+    pub(crate) strict: Option<bool>,
+    pub(crate) header: Option<ForeignHeader>,
+    pub(crate) page_size: u32,
+    /// Whether a list must be sorted by key.
+    pub(crate) is_sorted: bool,
+    /// The output of an earlier dump, for a load.
+    pub(crate) dump: Option<Bytes>,
+}
+
+impl Request {
+    /// The key of an item.
+    pub(crate) fn key(&self, item: usize) -> String {
+        key_name(&self.group, self.items[item].key)
+    }
+
+    /// One response per key from the keys and responses of a list.
+    pub(crate) fn by_key(&self, listed: Vec<(String, Response)>) -> Result<Vec<Response>, String> {
+        let mut names: Vec<&String> = listed.iter().map(|(name, _)| name).collect();
+        let is_in_order = names.is_sorted() || !self.is_sorted;
+        let known: Vec<String> = (0..KEYS).map(|key| key_name(&self.group, key)).collect();
+        names.sort();
+        let is_unique = names.windows(2).all(|pair| pair[0] != pair[1]);
+        if !is_in_order || !is_unique || !names.iter().all(|name| known.contains(name)) {
+            return Err(format!("unsorted, repeated or unknown keys: {listed:?}"));
+        }
+        let response = |name| listed.iter().find(|it| it.0 == name).map(|it| it.1.clone());
+        Ok(known.into_iter().map(|name| response(name).unwrap_or_default()).collect())
+    }
+}
+
+pub(crate) fn key_name(group: &str, key: usize) -> String {
+    format!("{group}/k{key}")
+}
+
+#[derive(Clone, Default, PartialEq, Debug)]
+pub(crate) enum Status {
+    #[default]
+    Ok,
+    NotModified,
+    /// Nothing was applied. There are several possible codes if the response has only a status.
+    Rejected(Vec<&'static str>),
+    Unknown,
+}
+
+/// A value in a response. A field is `None` if the transport does not report it.
+#[derive(Clone, Default, Debug)]
+pub(crate) struct Value {
+    pub(crate) bytes: Option<Bytes>,
+    pub(crate) size: Option<u64>,
+    /// 0 means no expiry.
+    pub(crate) expires_at_ms: Option<u64>,
+    pub(crate) revision: Option<u64>,
+    pub(crate) dot: Option<(u64, u64)>,
+}
+
+/// The response for one item. A field is `None` if the transport does not report it.
+#[derive(Clone, Default, Debug)]
+pub(crate) struct Response {
+    pub(crate) status: Status,
+    pub(crate) values: Vec<Value>,
+    /// The response shows only that there are at least this many values.
+    pub(crate) is_lower_bound: bool,
+    pub(crate) sum: Option<i64>,
+    pub(crate) revision: Option<u64>,
+    /// The number of values after a write; HTTP reports 0 as 1.
+    pub(crate) siblings: Option<u64>,
+    pub(crate) context: Option<Bytes>,
+    /// The text of an error, for the failure report.
+    pub(crate) message: String,
+}
+
+impl Response {
+    pub(crate) fn at_least(values: usize) -> Self {
+        Self { values: vec![Value::default(); values], is_lower_bound: true, ..Self::default() }
+    }
+}

@@ -1,0 +1,366 @@
+//! Runs a sequence of steps against the cluster and the model, and shrinks one that fails.
+
+use crate::client::Clients;
+use crate::model::{Call, State};
+use crate::request::{Action, Condition, Context, Item, Request, Response, Status, key_name};
+use crate::spec::Spec;
+use crate::step::{IdForm, KEYS, Keyspace, Kind, Op, SHORT_TTL_MS, Setting, Step, Transport};
+use bytes::Bytes;
+use std::time::{Duration, Instant, SystemTime};
+use tests::{eventually, random_bytes};
+
+/// Shrinking stops after this long and reports the shortest failure so far.
+const SHRINK_FOR: Duration = Duration::from_secs(60);
+
+/// The distance between the write IDs of two items. A restore uses one ID for each value.
+const IDS_PER_ITEM: usize = 1000;
+
+/// The saved values of every key.
+type Snapshot = Vec<Vec<(Bytes, u64)>>;
+
+pub(crate) struct Runner<'a> {
+    pub(crate) spec: &'a Spec,
+    pub(crate) keyspace: &'a Keyspace,
+    pub(crate) clients: &'a mut Clients,
+}
+
+impl Runner<'_> {
+    /// Runs the steps on new keys. Returns for each step whether its request succeeded, or `None`
+    /// if the step had nothing to send.
+    pub(crate) fn run(&mut self, steps: &[Step]) -> Result<Vec<Option<bool>>, (usize, String)> {
+        let mut sequence = Sequence::new(self.spec, self.keyspace, self.clients);
+        let run = |(at, step)| sequence.step(step).map_err(|why| (at, why));
+        let result = steps.iter().enumerate().map(run).collect();
+        // A backup or an unordered list reads the whole keyspace, so it has to stay small.
+        sequence.clients.clean_up(&self.keyspace.name, &sequence.group);
+        result
+    }
+
+    /// Removes steps and options for as long as the sequence still fails, and describes the result.
+    pub(crate) fn shrink(&mut self, steps: &[Step], (at, mut why): (usize, String)) -> String {
+        let (mut steps, until) = (steps[..=at].to_vec(), Instant::now() + SHRINK_FOR);
+        let mut skipped = 0;
+        while let Some(candidate) = simplifications(&steps).nth(skipped) {
+            if Instant::now() > until {
+                break;
+            }
+            match self.run(&candidate) {
+                Ok(_) => skipped += 1,
+                Err((at, now)) => (steps, why, skipped) = (candidate[..=at].to_vec(), now, 0),
+            }
+        }
+        let steps: String = steps.iter().map(|step| format!("  {step:?}\n")).collect();
+        format!("in {:?}, after\n{steps}{why}", self.keyspace)
+    }
+}
+
+/// Smaller variants of a sequence, the boldest first.
+fn simplifications(steps: &[Step]) -> impl Iterator<Item = Vec<Step>> {
+    let last = steps.len() - 1;
+    let sizes = [16, 8, 4, 2, 1].into_iter().filter(move |size| *size <= last);
+    let ranges = sizes.flat_map(move |size| (0..last).step_by(size).map(move |at| (at, size)));
+    let shorter = ranges.map(move |(at, size)| [&steps[..at], &steps[last.min(at + size)..]].concat());
+    let settings = (0..=last).flat_map(|at| (0..steps[at].settings.len()).map(move |it| (at, it)));
+    shorter.chain(settings.map(|(at, setting)| {
+        let mut simpler = steps.to_vec();
+        simpler[at].settings.remove(setting);
+        simpler
+    }))
+}
+
+struct Key {
+    /// The states that are consistent with all responses so far.
+    states: Vec<State>,
+    /// The contexts that the cluster has returned, oldest first.
+    contexts: Vec<Context>,
+    /// The writes that had a request ID.
+    sent: Vec<Request>,
+    /// All nodes in preference order; the first three are the replicas.
+    nodes: Vec<usize>,
+}
+
+struct Sequence<'a> {
+    spec: &'a Spec,
+    keyspace: &'a Keyspace,
+    clients: &'a mut Clients,
+    group: String,
+    keys: Vec<Key>,
+    /// Counts items, to make values, request IDs and write IDs unique.
+    serial: usize,
+    dump: Option<(Bytes, Snapshot)>,
+    backup: Option<Snapshot>,
+}
+
+impl<'a> Sequence<'a> {
+    fn new(spec: &'a Spec, keyspace: &'a Keyspace, clients: &'a mut Clients) -> Self {
+        let group: String = random_bytes(8).iter().map(|byte| format!("{byte:02x}")).collect();
+        let key = |key| Key {
+            states: vec![State::new(now_ms())],
+            contexts: Vec::new(),
+            sent: Vec::new(),
+            nodes: clients.preference_list(&keyspace.name, &key_name(&group, key)),
+        };
+        let keys = (0..KEYS).map(key).collect();
+        Self { spec, keyspace, clients, group, keys, serial: 0, dump: None, backup: None }
+    }
+
+    fn step(&mut self, step: &Step) -> Result<Option<bool>, String> {
+        for key in 0..KEYS {
+            if self.keys[key].contexts.is_empty() {
+                self.confirm(key, &State::default())?;
+            }
+        }
+        let request = match step.op {
+            Op::Collect => {
+                if !self.keys[step.key].states[0].has_value() {
+                    let (name, nodes) = (key_name(&self.group, step.key), &self.keys[step.key].nodes);
+                    self.clients.await_collection(&self.keyspace.name, &name, &nodes[..3]);
+                }
+                None
+            }
+            Op::Resend => {
+                let sent = &self.keys[step.key].sent;
+                let earlier = sent.iter().rev().nth(step.variant % 4 % sent.len().max(1)).cloned();
+                earlier.map(|it| Request { node: self.node(step), is_retry: step.is_retry, ..it })
+            }
+            Op::Restore if self.backup.iter().flatten().all(Vec::is_empty) => {
+                // There is nothing to restore yet, so prepare a later restore instead.
+                let backup = Step { op: Op::Backup, settings: Vec::new(), ..step.clone() };
+                if self.keys.iter().any(|key| key.states[0].has_value()) {
+                    self.step(&backup)?;
+                }
+                None
+            }
+            _ => Some(self.request(step)),
+        };
+        let Some(request) = request else { return Ok(None) };
+        let has_succeeded = self.execute(&request).map_err(|why| format!("{request:?}\n{why}"))?;
+        let is_write = matches!(step.op, Op::Put | Op::Delete | Op::Add | Op::Batch);
+        if is_write && request.id.is_some() && request.ttl_ms != Some(SHORT_TTL_MS) {
+            self.keys[step.key].sent.push(request);
+        }
+        Ok(Some(has_succeeded))
+    }
+
+    fn execute(&mut self, request: &Request) -> Result<bool, String> {
+        let before: Vec<State> = self.keys.iter().map(|key| key.states[0].clone()).collect();
+        let sent_ms = now_ms();
+        let responses = self.clients.send(request)?;
+        let times = sent_ms..=now_ms();
+        if responses.len() != request.items.len() {
+            return Err(format!("wrong number of responses: {responses:?}"));
+        }
+        for (index, response) in responses.iter().enumerate() {
+            self.serial += 1;
+            let (spec, keyspace, write) = (self.spec, self.keyspace, self.serial * IDS_PER_ITEM);
+            self.check(&Call { spec, keyspace, request, index, write, times: times.clone() }, response)?;
+        }
+        let has_succeeded = responses.iter().all(|response| response.status == Status::Ok);
+        let snapshot = || before.iter().map(State::snapshot).collect();
+        match request.op {
+            Op::Dump if has_succeeded => self.dump = Some((self.clients.last_output(), snapshot())),
+            Op::Backup if has_succeeded => self.backup = Some(snapshot()),
+            _ => {}
+        }
+        for (key, before) in before.iter().enumerate() {
+            if request.items.iter().any(|it| it.key == key && !matches!(it.action, Action::Read)) {
+                self.await_expiry(key, times.clone())?;
+                self.confirm(key, before)?;
+            }
+        }
+        Ok(has_succeeded)
+    }
+
+    /// Keeps the transitions that match a response.
+    fn check(&mut self, call: &Call, response: &Response) -> Result<(), String> {
+        let index = call.request.items[call.index].key;
+        let key = &mut self.keys[index];
+        let permitted: Vec<_> = key.states.iter().flat_map(|it| it.transitions(call)).collect();
+        let (mut states, mut meanings) = (Vec::new(), Vec::new());
+        for (expected, mut next) in permitted.clone() {
+            // A backup has no response to compare; the restore checks its content.
+            let is_saved = call.request.op == Op::Backup && response.status == Status::Ok;
+            let response = if is_saved { &Response::at_least(0) } else { response };
+            if next.accepts(self.keyspace.kind, &expected, response) {
+                meanings.push(expected.seen);
+                if !states.contains(&next) {
+                    states.push(next);
+                }
+            }
+        }
+        if states.is_empty() {
+            return Err(format!("item {}: got {response:?}\npermitted: {permitted:#?}", call.index));
+        }
+        key.states = states;
+        meanings.dedup();
+        if let (Some(bytes), [Some(seen)]) = (response.context.clone(), &meanings[..]) {
+            key.contexts.push(Context { bytes, key: index, seen: seen.clone() });
+        }
+        Ok(())
+    }
+
+    /// Waits until a value with the short TTL has expired, and checks that it did not expire early.
+    fn await_expiry(
+        &mut self,
+        key: usize,
+        times: std::ops::RangeInclusive<u64>,
+    ) -> Result<(), String> {
+        if !self.keys[key].states[0].has_short_lived_value() {
+            return Ok(());
+        }
+        let (keyspace, name) = (self.keyspace, key_name(&self.group, key));
+        let expired_ms = eventually("the TTL to pass", || {
+            let has_expired = match keyspace.kind {
+                Kind::Linearizable => {
+                    !self.clients.read_all(keyspace, &name).is_ok_and(|it| !it.values.is_empty())
+                }
+                _ => now_ms() > times.end() + SHORT_TTL_MS,
+            };
+            has_expired.then(now_ms)
+        });
+        self.keys[key].states.iter_mut().for_each(State::expire);
+        match expired_ms >= times.start() + SHORT_TTL_MS {
+            true => Ok(()),
+            false => Err(format!("the value expired after {} ms", expired_ms - times.start())),
+        }
+    }
+
+    /// Reads all replicas until they agree. This checks the effect of a write, including that a
+    /// rejected one had none, and makes the next step deterministic whatever its quorum.
+    fn confirm(&mut self, index: usize, before: &State) -> Result<(), String> {
+        let actual = self.clients.read_all(self.keyspace, &key_name(&self.group, index))?;
+        let key = &mut self.keys[index];
+        let permitted = key.states.clone();
+        key.states.retain_mut(|state| state.confirm(self.keyspace.kind, before, &actual));
+        let Some(state) = key.states.first() else {
+            return Err(format!("key {index} now holds {actual:?}\npermitted: {permitted:#?}"));
+        };
+        let context = Context { bytes: actual.context.unwrap(), key: index, seen: state.seen() };
+        key.contexts.push(context);
+        Ok(())
+    }
+
+    fn node(&self, step: &Step) -> usize {
+        let (replicas, others) = self.keys[step.key].nodes.split_at(3);
+        let nodes = if step.at_replica { replicas } else { others };
+        nodes[step.variant % nodes.len()]
+    }
+
+    fn value(&self, variant: usize) -> Bytes {
+        let serial = self.serial;
+        match variant / 6 % 8 {
+            0 => Bytes::new(),
+            1..=3 => serial.to_string().into(),
+            4 => format!("compressible {serial} ").repeat(40).into(),
+            5 => [b"\xff\0", serial.to_string().as_bytes()].concat().into(),
+            _ => format!("value {serial}").into(),
+        }
+    }
+
+    fn items(&self, step: &Step, reloads: bool) -> Vec<Item> {
+        let (key, value) = (step.key, self.value(step.variant));
+        let one = |action| vec![Item { key, action }];
+        let restore = |snapshot: &Snapshot| {
+            let saved = snapshot.iter().enumerate().filter(|(_, values)| !values.is_empty());
+            saved.map(|(key, values)| Item { key, action: Action::Restore(values.clone()) }).collect()
+        };
+        match step.op {
+            Op::Get | Op::Head => one(Action::Read),
+            Op::Put => one(Action::Put(value)),
+            Op::Delete => one(Action::Delete),
+            Op::Touch => one(Action::Touch),
+            Op::Add => one(Action::Add(step.variant as i64 % 7 - 2)),
+            Op::Sadd => one(Action::AddMember),
+            Op::Srem => one(Action::RemoveMember),
+            Op::Batch => {
+                let second = Action::Put(format!("second {}", self.serial).into());
+                let second = Item { key: (key + step.variant) % KEYS, action: second };
+                vec![Item { key, action: Action::Put(value) }, second, Item { key, action: Action::Read }]
+            }
+            Op::Load if reloads => restore(&self.dump.as_ref().unwrap().1),
+            Op::Load => one(Action::Load(value)),
+            Op::Restore => restore(self.backup.as_ref().unwrap()),
+            Op::List | Op::Smembers | Op::Dump | Op::Backup => {
+                (0..KEYS).map(|key| Item { key, action: Action::Read }).collect()
+            }
+            Op::Resend | Op::Collect => unreachable!("these steps have no request of their own"),
+        }
+    }
+
+    fn request(&self, step: &Step) -> Request {
+        let has_ttl = step.settings.iter().any(|setting| matches!(setting, Setting::Ttl(_)));
+        let dump = self.dump.as_ref().filter(|(text, _)| !text.is_empty() && !has_ttl);
+        let dump = dump.map(|(text, _)| text.clone()).filter(|_| step.op == Op::Load);
+        let mut request = Request {
+            op: step.op,
+            transport: step.transport,
+            node: self.node(step),
+            keyspace: self.keyspace.name.clone(),
+            group: self.group.clone(),
+            items: self.items(step, dump.is_some()),
+            options: step.settings.iter().map(|setting| setting.option()).collect(),
+            context: None,
+            condition: None,
+            ttl_ms: None,
+            id: None,
+            is_retry: false,
+            r: None,
+            w: None,
+            strict: None,
+            header: step.header,
+            page_size: [1, 2, 256][step.variant / 6 % 3],
+            is_sorted: self.keyspace.has_groups,
+            dump,
+        };
+        step.settings.iter().for_each(|setting| self.set(&mut request, step, *setting));
+        if (step.op, step.transport) == (Op::Touch, Transport::Http) {
+            request.ttl_ms.get_or_insert(self.keyspace.default_ttl_ms()); // PATCH requires a TTL
+        }
+        if request.condition.is_some() && request.transport != Transport::Http {
+            request.context = None; // the condition uses the same field
+        }
+        request
+    }
+
+    fn set(&self, request: &mut Request, step: &Step, setting: Setting) {
+        let contexts = &self.keys[step.key].contexts;
+        let context = |age: usize| contexts[contexts.len() - 1 - age % contexts.len()].clone();
+        match setting {
+            Setting::Context(age) => request.context = Some(context(age)),
+            Setting::EmptyContext => {
+                request.context = Some(Context { key: step.key, ..Context::default() });
+            }
+            Setting::ContextOfAnotherKey => {
+                let bytes = self.clients.foreign_context();
+                request.context = Some(Context { bytes, key: KEYS, ..Context::default() });
+            }
+            Setting::IfAbsent => request.condition = Some(Condition::Absent),
+            Setting::IfPresent => request.condition = Some(Condition::Present),
+            Setting::IfUnchanged(age) => {
+                request.condition = Some(Condition::Unchanged(vec![context(age)]));
+            }
+            Setting::IfAnyOf(one, other) => {
+                request.condition = Some(Condition::Unchanged(vec![context(other), context(one)]));
+            }
+            Setting::IfChanged(age) => request.condition = Some(Condition::Changed(context(age))),
+            Setting::Ttl(ttl_ms) => request.ttl_ms = Some(ttl_ms),
+            Setting::RequestId(form) => {
+                let serial = self.serial as u128;
+                request.is_retry = step.is_retry;
+                request.id = Some(match form {
+                    IdForm::Random => u128::from_be_bytes(random_bytes(16).try_into().unwrap()),
+                    IdForm::UuidV7 => 0x0190_a5c3_1f00_7abc_bfff_ffff_ffff_ffff - serial,
+                    IdForm::Sequence => (1 << 64) + 100_000 + serial,
+                    IdForm::Delayed => (1 << 64) + 100_000 - 1 - serial,
+                });
+            }
+            Setting::R(r) => request.r = Some(r),
+            Setting::W(w) => request.w = Some(w),
+            Setting::Strict(strict) => request.strict = Some(strict),
+        }
+    }
+}
+
+fn now_ms() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64
+}

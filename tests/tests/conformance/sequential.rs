@@ -1,0 +1,94 @@
+//! Random operation sequences on a healthy cluster. Workers run side by side, each in a keyspace that
+//! no other worker is using.
+
+use crate::client::Clients;
+use crate::coverage::Coverage;
+use crate::generator::Generator;
+use crate::runner::Runner;
+use crate::spec::Spec;
+use crate::step::{GC_AFTER_MS, Keyspace};
+use std::collections::VecDeque;
+use std::sync::Mutex;
+use tests::process::{Cluster, ok};
+use tests::rng::{Rng, seed_of_run};
+
+const WORKERS: usize = 12;
+
+/// The run fails if this many additional operations do not complete the coverage.
+const EXTRA_OPERATIONS_MAX: usize = 50_000;
+
+struct Progress {
+    idle_keyspaces: VecDeque<Keyspace>,
+    untested: Coverage,
+    rng: Rng,
+    operations: usize,
+    failure: Option<String>,
+}
+
+#[test]
+fn every_response_matches_the_reference_model() {
+    let operations = crate::run_size("KVD_CONFORMANCE_OPS", 10_000);
+    let (spec, keyspaces) = (Spec::read(), Keyspace::all());
+    let gc_after = format!("{}s", GC_AFTER_MS / 1000);
+    let cluster = Cluster::start_with(5, |node| node.env.push(("KVD_GC_AFTER", gc_after.clone())));
+    keyspaces.iter().for_each(|keyspace| _ = ok(cluster.kvctl(&keyspace.create_args())));
+    ok(cluster.kvctl(&["wait", "--settled"]));
+    let untested = Coverage::required(&spec, &keyspaces);
+    let size = untested.size();
+    let progress = Mutex::new(Progress {
+        idle_keyspaces: keyspaces.into(),
+        untested,
+        rng: Rng::new(seed_of_run()),
+        operations: 0,
+        failure: None,
+    });
+    let addresses: Vec<String> = cluster.nodes.iter().map(|node| node.address.clone()).collect();
+    std::thread::scope(|scope| {
+        for _ in 0..WORKERS {
+            scope.spawn(|| work(&spec, Clients::connect(&addresses), &progress, operations));
+        }
+    });
+    let progress = progress.into_inner().unwrap();
+    if let Some(failure) = progress.failure {
+        panic!("the cluster and the model disagree {failure}");
+    }
+    assert!(progress.untested.is_complete(), "never exercised: {:?}", progress.untested);
+    eprintln!("{} operations covered {size}", progress.operations);
+}
+
+fn work(spec: &Spec, mut clients: Clients, progress: &Mutex<Progress>, operations: usize) {
+    loop {
+        let mut shared = progress.lock().unwrap();
+        let extra = if shared.untested.is_complete() { 0 } else { EXTRA_OPERATIONS_MAX };
+        if shared.failure.is_some() || shared.operations >= operations + extra {
+            return;
+        }
+        let keyspace = shared.idle_keyspaces.pop_front().unwrap();
+        let (rng, untested) = (Rng::new(shared.rng.bits()), shared.untested.clone());
+        drop(shared);
+
+        let steps = Generator { spec, keyspace: &keyspace, rng }.sequence(&untested);
+        let mut runner = Runner { spec, keyspace: &keyspace, clients: &mut clients };
+        let result = runner.run(&steps);
+
+        let mut shared = progress.lock().unwrap();
+        match result {
+            Ok(results) => {
+                for (step, has_succeeded) in steps.iter().zip(results).filter(|it| it.1.is_some()) {
+                    shared.untested.record(&keyspace, step, has_succeeded);
+                    shared.operations += 1;
+                }
+                shared.idle_keyspaces.push_back(keyspace);
+            }
+            Err(_) if shared.failure.is_some() => return,
+            Err(failure) => {
+                // The other workers stop. If shrinking fails, this message remains.
+                eprintln!("mismatch in {keyspace:?}: {}", failure.1);
+                shared.failure = Some(failure.1.clone());
+                drop(shared);
+                let shrunk = runner.shrink(&steps, failure);
+                progress.lock().unwrap().failure = Some(shrunk);
+            }
+        }
+    }
+}

@@ -1,0 +1,66 @@
+//! The two tables of docs/semantics.md, which decide what the model accepts.
+
+use crate::step::{Keyspace, Kind, Op, Opt, Transport};
+use std::collections::BTreeMap;
+
+/// Cells by row and column name.
+type Table = BTreeMap<(String, String), String>;
+
+pub(crate) struct Spec {
+    operations: Table,
+    options: Table,
+}
+
+impl Spec {
+    /// Reads the page, and checks that the generator knows every row and column.
+    pub(crate) fn read() -> Self {
+        let page = tests::sources::read("docs/semantics.md");
+        let operations = table(&page, "## Operations by keyspace kind");
+        let options = table(&page, "## Options by operation");
+        assert_eq!(operations.len(), Op::SPECIFIED.len() * (Kind::ALL.len() + Transport::ALL.len()));
+        assert_eq!(options.len(), Op::SPECIFIED.len() * Opt::ALL.len());
+        Self { operations, options }
+    }
+
+    pub(crate) fn transports(&self, op: Op) -> Vec<Transport> {
+        let has_call = |it: &Transport| !cell(&self.operations, op, it.name()).is_empty();
+        Transport::ALL.into_iter().filter(has_call).collect()
+    }
+
+    pub(crate) fn allows(&self, op: Op, keyspace: &Keyspace) -> bool {
+        match cell(&self.operations, op, keyspace.kind.name()) {
+            "yes" => true,
+            "no" => false,
+            "groups" => keyspace.has_groups,
+            other => panic!("unknown cell {other:?}"),
+        }
+    }
+
+    pub(crate) fn accepts(&self, op: Op, option: Opt, transport: Transport, kind: Kind) -> bool {
+        cell(&self.options, op, option.name()).split(", ").all(|word| match word {
+            "yes" | "no-op" => option != Opt::RequestId || transport != Transport::Kvctl,
+            "no" | "automatic" => false,
+            "HTTP" | "gRPC" => word == transport.name(),
+            "linearizable" => kind == Kind::Linearizable,
+            other => panic!("unknown cell {other:?}"),
+        })
+    }
+}
+
+fn cell<'a>(table: &'a Table, op: Op, column: &str) -> &'a str {
+    &table[&(op.name(), column.to_owned())]
+}
+
+fn table(page: &str, heading: &str) -> Table {
+    let lines = page.split_once(heading).unwrap().1.lines();
+    let lines = lines.skip_while(|it| !it.starts_with('|')).take_while(|it| it.starts_with('|'));
+    let rows: Vec<Vec<&str>> =
+        lines.map(|line| line[1..line.len() - 1].split('|').map(str::trim).collect()).collect();
+    let mut table = Table::new();
+    for row in &rows[2..] {
+        for (column, cell) in rows[0].iter().zip(row).skip(1) {
+            table.insert((row[0].to_owned(), (*column).to_owned()), (*cell).to_owned());
+        }
+    }
+    table
+}

@@ -1,0 +1,257 @@
+//! The vocabulary of the test: keyspaces, operations and options.
+//!
+//! A step refers to earlier steps only by relative position, so any subsequence of steps is valid.
+//! Shrinking relies on that.
+
+/// Keys in one sequence. There are few, so that they are reused after deletion and expiry.
+pub(crate) const KEYS: usize = 3;
+
+pub(crate) const HOUR_MS: u64 = 3_600_000;
+pub(crate) const MAX_TTL_MS: u64 = 2 * HOUR_MS;
+
+/// The only TTL that passes during a run. The runner waits for it before the next step.
+pub(crate) const SHORT_TTL_MS: u64 = 150;
+
+/// The cluster's `--gc-after`.
+pub(crate) const GC_AFTER_MS: u64 = 1000;
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum Kind {
+    Siblings,
+    Newest,
+    Linearizable,
+}
+
+impl Kind {
+    pub(crate) const ALL: [Self; 3] = [Self::Siblings, Self::Newest, Self::Linearizable];
+
+    pub(crate) fn name(self) -> &'static str {
+        ["siblings", "newest", "linearizable"][self as usize]
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum TtlPolicy {
+    None,
+    Default,
+    Max,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Keyspace {
+    pub(crate) name: String,
+    pub(crate) kind: Kind,
+    pub(crate) is_strict: bool,
+    pub(crate) ttl: TtlPolicy,
+    pub(crate) has_groups: bool,
+    pub(crate) is_compressed: bool,
+}
+
+impl Keyspace {
+    /// Keyspaces in which every two settings occur together.
+    pub(crate) fn all() -> Vec<Self> {
+        use Kind::{Linearizable, Newest, Siblings};
+        let modes = [
+            (Siblings, false),
+            (Siblings, true),
+            (Newest, false),
+            (Newest, true),
+            (Linearizable, true),
+            (Linearizable, true),
+        ];
+        let policies = [TtlPolicy::None, TtlPolicy::Default, TtlPolicy::Max];
+        let settings = modes.into_iter().flat_map(|mode| policies.map(|ttl| (mode, ttl)));
+        let keyspace = |(index, ((kind, is_strict), ttl)): (usize, ((Kind, bool), _))| Self {
+            name: format!("{}-{index}", kind.name()),
+            kind,
+            is_strict,
+            ttl,
+            has_groups: index % 2 == 0,
+            is_compressed: index / 2 % 2 == 0,
+        };
+        settings.enumerate().map(keyspace).collect()
+    }
+
+    /// The TTL of a write that names none; 0 means no expiry.
+    pub(crate) fn default_ttl_ms(&self) -> u64 {
+        match self.ttl {
+            TtlPolicy::None => 0,
+            TtlPolicy::Default => HOUR_MS,
+            TtlPolicy::Max => MAX_TTL_MS,
+        }
+    }
+
+    /// The arguments of `kvctl` that create it.
+    pub(crate) fn create_args(&self) -> Vec<&str> {
+        let flags = [
+            (self.kind == Kind::Newest, ["--conflicts", "newest"]),
+            (self.kind == Kind::Linearizable, ["--mode", "linearizable"]),
+            (self.kind != Kind::Linearizable && self.is_strict, ["--mode", "strict"]),
+            (self.ttl == TtlPolicy::Default, ["--ttl", "1h"]),
+            (self.ttl == TtlPolicy::Max, ["--ttl-max", "2h"]),
+            (self.has_groups, ["--group-by", "/"]),
+            (self.is_compressed, ["--compression", "lz4"]),
+        ];
+        let flags = flags.into_iter().filter(|(is_set, _)| *is_set).flat_map(|(_, flag)| flag);
+        ["keyspaces", "create", &self.name].into_iter().chain(flags).collect()
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum Op {
+    Get,
+    Head,
+    Put,
+    Delete,
+    Touch,
+    Add,
+    Batch,
+    List,
+    Sadd,
+    Srem,
+    Smembers,
+    Dump,
+    Load,
+    Backup,
+    Restore,
+    /// Sends an earlier write with a request ID again.
+    Resend,
+    /// Waits until the key's tombstone is collected, if it has no value.
+    Collect,
+}
+
+impl Op {
+    /// The rows of the specification.
+    pub(crate) const SPECIFIED: [Self; 15] = {
+        use Op::*;
+        [
+            Get, Head, Put, Delete, Touch, Add, Batch, List, Sadd, Srem, Smembers, Dump, Load,
+            Backup, Restore,
+        ]
+    };
+
+    pub(crate) fn name(self) -> String {
+        format!("{self:?}").to_lowercase()
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum Transport {
+    Http,
+    Grpc,
+    Kvctl,
+}
+
+impl Transport {
+    pub(crate) const ALL: [Self; 3] = [Self::Http, Self::Grpc, Self::Kvctl];
+
+    pub(crate) fn name(self) -> &'static str {
+        ["HTTP", "gRPC", "kvctl"][self as usize]
+    }
+
+    /// Whether a client can send the option at all. Any header or flag can be sent, but a gRPC
+    /// message has fixed fields.
+    pub(crate) fn can_send(self, op: Op, option: Opt) -> bool {
+        self != Self::Grpc
+            || match op {
+                Op::Get | Op::Head => option == Opt::R,
+                Op::Put => option != Opt::R,
+                Op::Delete => !matches!(option, Opt::R | Opt::Ttl),
+                Op::Touch => option == Opt::Ttl,
+                Op::Add => option == Opt::RequestId,
+                Op::Batch => true,
+                _ => false,
+            }
+    }
+}
+
+/// A column of the options table.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum Opt {
+    Context,
+    Condition,
+    Ttl,
+    RequestId,
+    R,
+    W,
+    Strict,
+}
+
+impl Opt {
+    pub(crate) const ALL: [Self; 7] =
+        [Self::Context, Self::Condition, Self::Ttl, Self::RequestId, Self::R, Self::W, Self::Strict];
+
+    pub(crate) fn name(self) -> &'static str {
+        ["context", "condition", "TTL", "request ID", "r", "w", "strict"][self as usize]
+    }
+}
+
+/// An option with its value. A number in a context or condition counts the key's contexts backwards
+/// from the most recent one.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Setting {
+    Context(usize),
+    EmptyContext,
+    ContextOfAnotherKey,
+    IfAbsent,
+    IfPresent,
+    IfUnchanged(usize),
+    /// A list of weak entity tags, as a client behind a compressing proxy sends it.
+    IfAnyOf(usize, usize),
+    IfChanged(usize),
+    Ttl(u64),
+    RequestId(IdForm),
+    R(u32),
+    W(u32),
+    Strict(bool),
+}
+
+impl Setting {
+    pub(crate) fn option(self) -> Opt {
+        match self {
+            Self::Context(_) | Self::EmptyContext | Self::ContextOfAnotherKey => Opt::Context,
+            Self::IfAbsent
+            | Self::IfPresent
+            | Self::IfUnchanged(_)
+            | Self::IfAnyOf(..)
+            | Self::IfChanged(_) => Opt::Condition,
+            Self::Ttl(_) => Opt::Ttl,
+            Self::RequestId(_) => Opt::RequestId,
+            Self::R(_) => Opt::R,
+            Self::W(_) => Opt::W,
+            Self::Strict(_) => Opt::Strict,
+        }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum IdForm {
+    Random,
+    /// All from one millisecond, in descending order.
+    UuidV7,
+    /// A client ID and the next sequence number.
+    Sequence,
+    /// The same client ID and a lower number that was never used.
+    Delayed,
+}
+
+/// An HTTP header that is not one of kvd's options.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum ForeignHeader {
+    ContentRange,
+    GrpcContentType,
+}
+
+#[derive(Clone, PartialEq, Debug)]
+pub(crate) struct Step {
+    pub(crate) op: Op,
+    pub(crate) transport: Transport,
+    pub(crate) at_replica: bool,
+    pub(crate) key: usize,
+    /// Selects the node, the value, the page size and other details.
+    pub(crate) variant: usize,
+    pub(crate) settings: Vec<Setting>,
+    /// Whether a request with an ID is marked as a retry.
+    pub(crate) is_retry: bool,
+    pub(crate) header: Option<ForeignHeader>,
+}
