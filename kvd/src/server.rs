@@ -23,8 +23,10 @@ use crate::cluster::request::batch::Batches;
 use crate::cluster::request::scan::Scans;
 use crate::config::{Config, memory};
 use crate::door::memory::{ClientMemory, MemoryLayer};
+use crate::door::request::Handler;
+use crate::door::serve::Server;
 use crate::door::session::LinkCaller;
-use crate::door::{Door, Entrants, Incoming, Limits, Stream};
+use crate::door::{Door, Entrants, Limits, Stream};
 use crate::health::Health;
 use crate::stderr;
 use crate::storage::disk::RealDisk;
@@ -52,7 +54,7 @@ use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::service::Routes;
-use tonic::transport::Server;
+use tower::Layer;
 
 /// Requests under way when the node is told to stop may take so long.
 const DRAIN_MAX: Duration = Duration::from_secs(10);
@@ -63,20 +65,6 @@ const CLOSE_MAX: Duration = Duration::from_secs(2);
 /// Largest request a client may send, bytes. Well above any value allowed, so that one that is too
 /// large is refused in words rather than by the transport.
 const CLIENT_REQUEST_BYTES_MAX: usize = 64 * 1024 * 1024;
-
-/// Streams one connection may have open: half of what a node takes at least, so that there is room for
-/// another's. One that waits takes some 10 KiB here; one more waits at the client.
-const STREAMS_MAX: u32 = 128;
-
-/// Headers of one request, bytes.
-const HEADER_BYTES_MAX: u32 = 16 * 1024;
-
-/// Streams that a client may open and reset before they are taken up. One more ends its connection.
-const RESETS_MAX: usize = 20;
-
-/// A request that has not been answered, or not even arrived whole, after so long is cut off: longer
-/// than any deadline.
-const ANSWER_MAX: Duration = Duration::from_secs(90);
 
 /// Who may read metrics where they are served apart.
 const METRICS_LIMITS: Limits = Limits {
@@ -179,14 +167,16 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         let (intake, stats) = (Arc::clone(&node.intake), Arc::clone(&node.stats));
         let memory = MemoryLayer { memory: Arc::clone(&memory), intake, stats };
         let http = HttpLayer { daemon: Arc::clone(&daemon), serves: Serves::All };
-        serve(Arc::clone(&node), (memory, http), services.clone(), incoming)
+        let handler = memory.layer(http.layer(services.clone()));
+        server(&node, &config, handler).run(ReceiverStream::new(incoming))
     };
     if let Some(listener) = for_metrics {
         tracing::info!(address = %listener.local_addr()?, "serving metrics");
         let door = Door::new(None, Limits { age: config.limits.age, ..METRICS_LIMITS }, addresses);
         let entrants = door.open(listener, for_clients.handle().clone());
         let http = HttpLayer { daemon: Arc::clone(&daemon), serves: Serves::Metrics };
-        for_clients.handle().spawn(serve_metrics(Arc::clone(&node), http, entrants));
+        let server = server(&node, &config, http.layer(Routes::default()));
+        for_clients.handle().spawn(serve_metrics(server, entrants));
     }
     node.spawn(serve_links(Arc::clone(&daemon), entrants.links));
     let serving =
@@ -402,26 +392,14 @@ fn services(
         .add_service(reflection().build_v1()?)
         // Many tools ask for this one alone.
         .add_service(reflection().build_v1alpha()?);
-    Ok(services.routes())
+    Ok(services.routes().prepare())
 }
 
 /// Serves metrics and probes, and nothing else, until the node stops.
-async fn serve_metrics(
-    node: Arc<Node>,
-    http: HttpLayer,
-    entrants: Entrants,
-) -> Result<(), tonic::transport::Error> {
+async fn serve_metrics(server: Server<impl Handler>, entrants: Entrants) {
     let Entrants { nodes, clients, links } = entrants;
     drop(links); // here they are closed
-    let incoming = ReceiverStream::new(nodes).merge(ReceiverStream::new(clients));
-    let server = Server::builder()
-        .accept_http1(true)
-        .http2_max_header_list_size(Some(HEADER_BYTES_MAX))
-        .max_concurrent_streams(Some(STREAMS_MAX))
-        .timeout(ANSWER_MAX)
-        .layer(http)
-        .add_routes(Routes::default());
-    server.serve_with_incoming_shutdown(incoming, async move { node.stop.cancelled().await }).await
+    server.run(ReceiverStream::new(nodes).merge(ReceiverStream::new(clients))).await;
 }
 
 /// Serves links that speak no HTTP, until the node stops.
@@ -432,30 +410,9 @@ async fn serve_links(daemon: Arc<Daemon>, mut callers: mpsc::Receiver<LinkCaller
     }
 }
 
-/// Serves who comes in, until the node stops.
-async fn serve(
-    node: Arc<Node>,
-    (memory, http): (MemoryLayer, HttpLayer),
-    services: Routes,
-    incoming: mpsc::Receiver<std::io::Result<Incoming>>,
-) -> Result<(), tonic::transport::Error> {
-    let stop = node.stop.clone();
-    let server = Server::builder()
-        .http2_keepalive_interval(Some(Duration::from_secs(10)))
-        .http2_keepalive_timeout(Some(Duration::from_secs(5)))
-        .http2_max_pending_accept_reset_streams(Some(RESETS_MAX))
-        .http2_max_header_list_size(Some(HEADER_BYTES_MAX))
-        .max_concurrent_streams(Some(STREAMS_MAX))
-        .max_connection_age(node.security.link_age * 2)
-        .timeout(ANSWER_MAX)
-        .initial_stream_window_size(4 * 1024 * 1024)
-        .initial_connection_window_size(16 * 1024 * 1024)
-        .layer(memory)
-        .layer(http)
-        .accept_http1(true)
-        .add_routes(services);
-    let incoming = ReceiverStream::new(incoming);
-    server.serve_with_incoming_shutdown(incoming, async move { stop.cancelled().await }).await
+/// The HTTP server for one port.
+fn server<H>(node: &Node, config: &Config, handler: H) -> Server<H> {
+    Server { handler, connection_age: config.limits.age, stop: node.stop.clone() }
 }
 
 async fn storage_stopped(store: &Store) -> String {

@@ -6,6 +6,9 @@
 //! | `mod` | accepts connections, or refuses them in words |
 //! | `connect_rate` | how often one address may connect |
 //! | `session` | one connection: who it is, and when it has to end |
+//! | `serve` | the HTTP/1.1 and HTTP/2 server |
+//! | `request` | rules that apply to every request, around its handler |
+//! | `failures` | errors that the listener reports itself |
 //! | `coalesce` | answers of one HTTP/2 connection, sent together |
 //! | `fair_share` | how the node is shared between connections |
 //! | `intake` | which client requests are taken, and how many at once |
@@ -17,10 +20,13 @@
 
 pub mod coalesce;
 pub mod connect_rate;
+pub mod failures;
 pub mod fair_share;
 pub mod intake;
 pub mod memory;
 pub mod protocol;
+pub mod request;
+pub mod serve;
 pub mod session;
 pub mod slow;
 pub mod timeout;

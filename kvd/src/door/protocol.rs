@@ -1,5 +1,6 @@
 //! What a request speaks: gRPC, or plain HTTP. Refusals are written accordingly.
 
+use super::failures;
 use crate::errors::Failure;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -62,6 +63,14 @@ impl Protocol {
         Some(if is_read { ClientRequest::Read } else { ClientRequest::Write })
     }
 
+    /// Whether the request is known to change nothing, so that its failure has no outcome.
+    pub fn is_read<B>(self, request: &Request<B>) -> bool {
+        match self {
+            Self::Grpc => self.client_request(request) == Some(ClientRequest::Read),
+            Self::Http => request.method().is_safe(),
+        }
+    }
+
     /// Whether it ends whatever the answer is, and can be heard to its end: it is a single message, and
     /// does not wait to be told to go on.
     pub fn request_ends<B>(self, request: &Request<B>) -> bool {
@@ -81,7 +90,7 @@ impl Protocol {
 }
 
 fn refuse_http(failure: &Failure) -> Response<Body> {
-    let status = http_status(failure);
+    let status = if failures::is_upload_timeout(failure) { 408 } else { http_status(failure) };
     let mut answer = json_answer(status, &to_json(failure));
     let headers = answer.headers_mut();
     if status == 429 || status == 503 {

@@ -16,9 +16,14 @@ pub struct AnswerBy(Instant);
 impl AnswerBy {
     /// As the headers of a request say that has just begun to arrive.
     pub fn of(headers: &HeaderMap) -> Option<Self> {
-        let timeout = parse(headers.get("grpc-timeout")?.to_str().ok()?)?;
+        let timeout = grpc_timeout(headers)?;
         Some(Self(clock::now() + timeout.saturating_sub(SOONER_MAX.min(timeout / 20))))
     }
+}
+
+/// The value of a request's `grpc-timeout` header, if it has a valid one.
+pub(super) fn grpc_timeout(headers: &HeaderMap) -> Option<Duration> {
+    parse(headers.get("grpc-timeout")?.to_str().ok()?)
 }
 
 /// The time there is from now on for a request that came with this, milliseconds, `asked` being what is

@@ -1,0 +1,38 @@
+//! Errors that the listener reports itself, outside any request handler.
+
+use crate::errors::{self, Failure};
+use proto::v1::{ErrorCode, ErrorDetail, Outcome};
+use std::time::Duration;
+
+const UPLOAD_TIMED_OUT: &str = "the request body did not arrive in time";
+
+/// The client did not finish sending its request, so the handler has not acted on it.
+pub fn upload_timed_out(limit: Duration) -> Failure {
+    let why = format!("the upload was still incomplete after {limit:?}");
+    let mut failure = errors::argument(UPLOAD_TIMED_OUT, why);
+    failure.advice = "retry over a faster connection, or send a smaller request".into();
+    failure
+}
+
+/// Whether this is [`upload_timed_out`], which has its own HTTP status.
+pub fn is_upload_timeout(failure: &ErrorDetail) -> bool {
+    failure.code() == ErrorCode::ArgumentInvalid && failure.what == UPLOAD_TIMED_OUT
+}
+
+/// The handler was still running at the time limit. A write continues in the background.
+pub fn timed_out(limit: Duration) -> Failure {
+    let why = format!("receiving and processing it took longer than {limit:?}");
+    with_unknown_outcome(ErrorCode::QuorumUnmet, "the request timed out", why)
+}
+
+fn with_unknown_outcome(code: ErrorCode, what: &str, why: String) -> Failure {
+    Box::new(ErrorDetail {
+        code: code.into(),
+        what: what.into(),
+        why,
+        state: "the write may or may not have been applied (outcome: unknown)".into(),
+        advice: "retry; for a write, use the same context and request id".into(),
+        outcome: Outcome::Unknown.into(),
+        ..Default::default()
+    })
+}

@@ -1,0 +1,104 @@
+//! Serves HTTP/1.1 and HTTP/2 on accepted connections.
+//!
+//! This uses hyper directly because tonic's server treats every request as gRPC: it reports a timeout
+//! as `200 OK` with a `grpc-status` header, which an HTTP client takes for success.
+
+use super::Incoming;
+use super::request::{self, Handler};
+use futures_util::{FutureExt, Stream, StreamExt};
+use http::Request;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::server::conn::auto::Builder;
+use std::convert::Infallible;
+use std::io;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
+use tonic::body::Body;
+use tonic::transport::server::Connected;
+
+/// Concurrent streams per connection. This is half of the lowest admission limit, so that one
+/// connection cannot exclude all others. Further requests wait at the client.
+const STREAMS_MAX: u32 = 128;
+
+/// Maximum size of an HTTP/2 request's headers, in bytes.
+const HEADER_BYTES_MAX: u32 = 16 * 1024;
+
+/// Streams that a client may open and reset before they are accepted. One more closes its connection.
+const RESETS_MAX: usize = 20;
+
+/// The HTTP server of one port.
+#[derive(Clone)]
+pub struct Server<H> {
+    /// Handles the requests.
+    pub handler: H,
+    /// Age at which a connection is shut down gracefully.
+    pub connection_age: Duration,
+    /// Starts a graceful shutdown of all connections.
+    pub stop: CancellationToken,
+}
+
+impl<H: Handler> Server<H> {
+    /// Serves connections until `stop` is cancelled, then waits for them to close.
+    pub async fn run(self, incoming: impl Stream<Item = io::Result<Incoming>>) {
+        let (open, mut all_closed) = mpsc::channel::<Infallible>(1);
+        {
+            let mut incoming = pin!(incoming.take_until(self.stop.cancelled()));
+            while let Some(connection) = incoming.next().await {
+                if let Ok(connection) = connection {
+                    self.spawn(connection, open.clone());
+                }
+            }
+        }
+        drop(open);
+        all_closed.recv().await;
+    }
+
+    /// Serves one connection in its own task, and drops `open` when the connection has closed.
+    fn spawn(&self, connection: Incoming, open: mpsc::Sender<Infallible>) {
+        let (session, handler) = (connection.connect_info(), self.handler.clone());
+        let service = service_fn(move |request: Request<hyper::body::Incoming>| {
+            let mut request = request.map(Body::new);
+            request.extensions_mut().insert(Arc::clone(&session));
+            request::handle(handler.clone(), request).map(Ok::<_, Infallible>).boxed()
+        });
+        let connection = builder().serve_connection(TokioIo::new(connection), service).into_owned();
+        // A child token, because polling the shared one would take a lock that all connections contend for.
+        let (stop, age) = (self.stop.child_token(), self.connection_age);
+        tokio::spawn(async move {
+            let mut connection = pin!(connection);
+            let outcome = tokio::select! {
+                outcome = &mut connection => outcome,
+                _ = tokio::time::timeout(age, stop.cancelled()) => {
+                    connection.as_mut().graceful_shutdown();
+                    connection.await
+                }
+            };
+            if let Err(error) = outcome {
+                tracing::trace!(%error, "connection failed");
+            }
+            drop(open);
+        });
+    }
+}
+
+fn builder() -> Builder<TokioExecutor> {
+    let mut builder = Builder::new(TokioExecutor::new());
+    builder.http1().timer(TokioTimer::new());
+    builder
+        .http2()
+        .timer(TokioTimer::new())
+        .keep_alive_interval(Duration::from_secs(10))
+        .keep_alive_timeout(Duration::from_secs(5))
+        .max_pending_accept_reset_streams(RESETS_MAX)
+        // A long-lived connection must survive any number of rejected or timed-out requests.
+        .max_local_error_reset_streams(None)
+        .max_header_list_size(HEADER_BYTES_MAX)
+        .max_concurrent_streams(STREAMS_MAX)
+        .initial_stream_window_size(4 * 1024 * 1024)
+        .initial_connection_window_size(16 * 1024 * 1024);
+    builder
+}
