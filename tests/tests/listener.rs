@@ -1,6 +1,8 @@
 //! Behavior that the listener guarantees on every path, tested on real processes.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+use prost::Message;
+use proto::v1::PutRequest;
 use tests::http::{Answer, ask, connect, say};
 use tests::process::Cluster;
 
@@ -62,4 +64,47 @@ fn a_put_with_an_expired_grpc_timeout_gets_a_true_http_response() {
             }
         }
     }
+}
+
+#[test]
+fn the_grpc_content_type_on_an_http_path_is_served_as_http() {
+    let cluster = Cluster::start(1);
+    let address = &cluster.nodes[0].address;
+    let grpc = [("content-type", "application/grpc")];
+    assert_eq!(ask(address, ("PUT", KEY), &grpc, b"v").status, 204);
+    assert_eq!(ask(address, ("GET", KEY), &grpc, b"").body, b"v");
+    let batch = ask(address, ("POST", "/v1/kv/default"), &grpc, br#"{"key":"k"}"#);
+    assert_eq!(batch.json()["values"][0]["value"], "v");
+    assert_fails(&ask(address, ("POST", "/healthz"), &grpc, b""), 405, "not_applied");
+    assert_fails(&ask(address, ("POST", "/nowhere"), &grpc, b""), 404, "not_applied");
+}
+
+#[test]
+fn grpc_paths_require_the_grpc_content_type() {
+    let cluster = Cluster::start(1);
+    let address = &cluster.nodes[0].address;
+    let put = PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
+    let put = put.encode_to_vec();
+    let message = [&[0, 0, 0, 0, put.len() as u8], &put[..]].concat();
+    let post = |path, content_type: Option<&str>| {
+        let headers = Vec::from_iter(content_type.map(|it| ("content-type", it)));
+        ask(address, ("POST", path), &headers, &message)
+    };
+    for path in [
+        "/kvd.v1.Kv/Put",
+        "/kvd.v1.Admin/CreateKeyspace",
+        "/kvd.v1.Replica/Adopt",
+        "/grpc.health.v1.Health/Check",
+    ] {
+        for content_type in [None, Some("text/plain"), Some("application/grpc-web")] {
+            assert_fails(&post(path, content_type), 415, "not_applied");
+        }
+        assert_fails(&get(address, path), 405, "not_applied");
+    }
+    assert_eq!(get(address, KEY).status, 404);
+
+    post("/kvd.v1.Kv/Put", Some("application/grpc+proto"));
+    assert_eq!(get(address, KEY).body, b"v");
+    let unimplemented = post("/other.Service/Method", Some("application/grpc"));
+    assert_eq!(unimplemented.header("grpc-status"), "12");
 }

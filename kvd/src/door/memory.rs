@@ -192,7 +192,7 @@ where
             return Box::pin(self.inner.call(request));
         };
         let protocol = Protocol::of(&request);
-        if request.uri().path().starts_with("/kvd.v1.Replica/") {
+        if protocol.is_from_peer(&request) {
             if !session.may_be_node() {
                 let refused = proto::error::status(&errors::no_node(&session.who()));
                 return Box::pin(async move { Ok(refused.into_http()) });

@@ -40,14 +40,14 @@ pub enum ClientRequest {
 }
 
 impl Protocol {
-    /// Every gRPC request says what it is.
+    /// A request is gRPC only if its method, path and content type all say so. The content type
+    /// alone proves nothing, because an HTTP client may store a value of any type. The path alone is
+    /// not enough either: a web page can post to it, but cannot send this type without a preflight.
     pub fn of<B>(request: &Request<B>) -> Self {
-        let says_so = |kind: &HeaderValue| kind.as_bytes().starts_with(b"application/grpc");
-        let is_service = request.uri().path().starts_with("/kvd.v1.");
-        match is_service || request.headers().get(CONTENT_TYPE).is_some_and(says_so) {
-            true => Self::Grpc,
-            false => Self::Http,
-        }
+        let is_grpc = request.method() == Method::POST
+            && request.headers().get(CONTENT_TYPE).is_some_and(is_grpc_content_type)
+            && is_grpc_path(request.uri().path());
+        if is_grpc { Self::Grpc } else { Self::Http }
     }
 
     /// What an application asks for with it; `None`: it is not an application's.
@@ -61,6 +61,11 @@ impl Protocol {
             }
         };
         Some(if is_read { ClientRequest::Read } else { ClientRequest::Write })
+    }
+
+    /// Whether the request is a call of the gRPC service that only nodes use.
+    pub fn is_from_peer<B>(self, request: &Request<B>) -> bool {
+        self == Self::Grpc && request.uri().path().starts_with("/kvd.v1.Replica/")
     }
 
     /// Whether the request is known to change nothing, so that its failure has no outcome.
@@ -87,6 +92,17 @@ impl Protocol {
             Self::Http => refuse_http(failure),
         }
     }
+}
+
+/// Whether a path has the form `/package.Service/Method`, which no path of the HTTP API has.
+pub fn is_grpc_path(path: &str) -> bool {
+    let parts = path.strip_prefix('/').and_then(|path| path.split_once('/'));
+    parts.is_some_and(|(service, method)| service.contains('.') && !method.contains('/'))
+}
+
+fn is_grpc_content_type(content_type: &HeaderValue) -> bool {
+    let suffix = content_type.as_bytes().strip_prefix(b"application/grpc");
+    matches!(suffix, Some([] | [b'+' | b';', ..]))
 }
 
 fn refuse_http(failure: &Failure) -> Response<Body> {
@@ -190,7 +206,11 @@ mod tests {
         let grpc = "application/grpc+proto";
         for (method, path, kind, protocol, client) in [
             ("POST", "/kvd.v1.Kv/Get", grpc, Protocol::Grpc, Some(Read)),
-            ("POST", "/kvd.v1.Kv/Put", "", Protocol::Grpc, Some(Write)),
+            ("POST", "/kvd.v1.Kv/Put", "application/grpc", Protocol::Grpc, Some(Write)),
+            ("POST", "/kvd.v1.Kv/Put", "", Protocol::Http, None),
+            ("POST", "/kvd.v1.Kv/Put", "application/grpc-web", Protocol::Http, None),
+            ("GET", "/kvd.v1.Kv/Put", grpc, Protocol::Http, None),
+            ("POST", "/v1/kv/default", grpc, Protocol::Http, Some(Write)),
             ("POST", "/kvd.v1.Admin/Ops", grpc, Protocol::Grpc, None),
             ("POST", "/grpc.health.v1.Health/Check", grpc, Protocol::Grpc, None),
             ("GET", "/v1/kv/default/k", "", Protocol::Http, Some(Read)),

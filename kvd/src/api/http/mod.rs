@@ -8,7 +8,7 @@ mod query;
 
 use super::caller::session;
 use super::daemon::Daemon;
-use crate::door::protocol::{KV_PATH, Protocol};
+use crate::door::protocol::{KV_PATH, Protocol, is_grpc_path};
 use crate::errors::{self, Failure};
 use crate::health;
 use futures_util::future::{BoxFuture, Either};
@@ -102,6 +102,10 @@ async fn answer(http: &HttpLayer, request: Request<Body>) -> Response<Body> {
             _ => text(metrics::CONTENT_TYPE, metrics::text(daemon)),
         },
         "/openapi.json" if serves_all => text("application/json", OPENAPI),
+        _ if serves_all && is_grpc_path(path) => match *request.method() {
+            Method::POST => grpc_content_type_required(path),
+            _ => not_allowed("POST"),
+        },
         _ => not_found(&errors::argument(&format!("there is nothing at {path}"), PATHS)),
     }
 }
@@ -122,6 +126,15 @@ fn text(kind: &'static str, text: impl Into<String>) -> Response<Body> {
 fn not_found(failure: &Failure) -> Response<Body> {
     let mut answer = Protocol::Http.refuse(failure);
     *answer.status_mut() = StatusCode::NOT_FOUND;
+    answer
+}
+
+fn grpc_content_type_required(path: &str) -> Response<Body> {
+    let why = format!("{path} is a gRPC path and requires Content-Type: application/grpc");
+    let mut failure = errors::argument("unsupported content type", why);
+    failure.advice = format!("use a gRPC client, or the HTTP API under {KV_PATH}");
+    let mut answer = Protocol::Http.refuse(&failure);
+    *answer.status_mut() = StatusCode::UNSUPPORTED_MEDIA_TYPE;
     answer
 }
 
