@@ -3,8 +3,10 @@
 
 use prost::Message;
 use proto::v1::PutRequest;
+use std::io::{Read, Write};
 use tests::http::{Answer, ask, connect, say};
-use tests::process::Cluster;
+use tests::process::{Cluster, free_address};
+use tests::wire::frame;
 
 const KEY: &str = "/v1/kv/default/k";
 
@@ -107,4 +109,62 @@ fn grpc_paths_require_the_grpc_content_type() {
     assert_eq!(get(address, KEY).body, b"v");
     let unimplemented = post("/other.Service/Method", Some("application/grpc"));
     assert_eq!(unimplemented.header("grpc-status"), "12");
+}
+
+/// Sends one HTTP/2 request, and returns whether the response ends with its headers.
+fn http2_response_is_bodiless(address: &str, method: &str, path: &str) -> bool {
+    const HEADERS: u8 = 1;
+    const SETTINGS: u8 = 4;
+    const END_STREAM: u8 = 1;
+    const END_HEADERS: u8 = 4;
+    let fields = [(":method", method), (":scheme", "http"), (":authority", "kvd"), (":path", path)];
+    // HPACK literals without indexing or Huffman coding.
+    let literal = |(name, value): (&str, &str)| {
+        [&[0, name.len() as u8], name.as_bytes(), &[value.len() as u8], value.as_bytes()].concat()
+    };
+    let headers = frame(HEADERS, END_STREAM | END_HEADERS, 1, &fields.map(literal).concat());
+    let mut stream = connect(address);
+    stream
+        .write_all(&[proto::dial::PREFACE, &frame(SETTINGS, 0, 0, &[]), &headers].concat())
+        .unwrap();
+    loop {
+        let mut header = [0; 9];
+        stream.read_exact(&mut header).unwrap();
+        if header[3] == HEADERS {
+            return header[4] & END_STREAM != 0;
+        }
+        let length = u32::from_be_bytes([0, header[0], header[1], header[2]]);
+        stream.read_exact(&mut vec![0; length as usize]).unwrap();
+    }
+}
+
+#[test]
+fn head_has_no_body_on_any_path() {
+    let metrics = free_address();
+    let cluster =
+        Cluster::start_with(1, |node| node.env.push(("KVD_METRICS_LISTEN", metrics.clone())));
+    let address = &cluster.nodes[0].address;
+    assert_eq!(ask(address, ("PUT", KEY), &[], b"v").status, 204);
+    let paths = [
+        "/healthz",
+        "/readyz",
+        "/openapi.json",
+        "/nowhere",
+        "/kvd.v1.Kv/Get",
+        KEY,
+        "/v1/kv/default",
+        "/v1/kv/default/absent",
+        "/v1/kv/default/k?r=x",
+        "/v1/kv/unknown/k",
+    ];
+    for address in [address, &metrics] {
+        assert!(http2_response_is_bodiless(address, "HEAD", "/metrics"));
+        for path in paths {
+            assert!(!http2_response_is_bodiless(address, "GET", path), "{path}");
+            assert!(http2_response_is_bodiless(address, "HEAD", path), "{path}");
+            let (head, get) = (ask(address, ("HEAD", path), &[], b""), get(address, path));
+            assert_eq!((head.status, head.body.len()), (get.status, 0), "{path}");
+            assert_eq!(head.header("content-length"), get.body.len().to_string(), "{path}");
+        }
+    }
 }

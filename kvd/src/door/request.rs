@@ -6,7 +6,8 @@ use super::timeout::grpc_timeout;
 use crate::clock;
 use crate::errors::{self, Failure};
 use bytes::Bytes;
-use http::{Request, Response};
+use http::header::CONTENT_LENGTH;
+use http::{Method, Request, Response};
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use std::convert::Infallible;
 use std::pin::{Pin, pin};
@@ -45,7 +46,20 @@ pub(super) async fn handle(handler: impl Handler, request: Request<Body>) -> Res
     let is_read = protocol.is_read(&request);
     let refuse =
         |failure| protocol.refuse(&if is_read { errors::of_a_read(failure) } else { failure });
-    with_time_limit(handler, protocol, request).await.unwrap_or_else(refuse)
+    let is_head = request.method() == Method::HEAD;
+    let mut response = with_time_limit(handler, protocol, request).await.unwrap_or_else(refuse);
+    if is_head {
+        remove_body(&mut response);
+    }
+    response
+}
+
+/// Turns a response to GET into a response to HEAD. hyper does this only for HTTP/1.1.
+fn remove_body(response: &mut Response<Body>) {
+    let body = std::mem::take(response.body_mut());
+    if let Some(length @ 1..) = body.size_hint().exact() {
+        response.headers_mut().entry(CONTENT_LENGTH).or_insert(length.into());
+    }
 }
 
 async fn with_time_limit(
