@@ -3,7 +3,10 @@
 
 use prost::Message;
 use proto::v1::PutRequest;
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
+use std::net::TcpStream;
+use std::time::Duration;
+use tests::eventually;
 use tests::http::{Answer, ask, connect, say};
 use tests::process::{Cluster, free_address};
 use tests::wire::frame;
@@ -167,4 +170,41 @@ fn head_has_no_body_on_any_path() {
             assert_eq!(head.header("content-length"), get.body.len().to_string(), "{path}");
         }
     }
+}
+
+/// Sends a request on a keep-alive connection and reads the whole response.
+fn probe(stream: &mut TcpStream) {
+    stream.write_all(b"GET /healthz HTTP/1.1\r\nhost: kvd\r\n\r\n").unwrap();
+    let mut response = Vec::new();
+    while !response.ends_with(b"\r\n\r\nok\n") {
+        let mut byte = [0];
+        stream.read_exact(&mut byte).expect("the connection is still open");
+        response.extend(byte);
+    }
+}
+
+#[test]
+fn an_idle_connection_outlives_slow_request_headers() {
+    let metrics = free_address();
+    let cluster =
+        Cluster::start_with(1, |node| node.env.push(("KVD_METRICS_LISTEN", metrics.clone())));
+    let address = &cluster.nodes[0].address;
+    let mut idle = [connect(address), connect(&metrics)];
+    idle.iter_mut().for_each(probe);
+
+    // Slow headers in the first request of a connection, and in a later one.
+    let mut slow = vec![connect(address), connect(address), connect(&metrics)];
+    slow[1..].iter_mut().for_each(probe);
+    for stream in &mut slow {
+        stream.write_all(b"GET /healthz HTTP/1.1\r\nhost: kvd\r\nx-slow: ").unwrap();
+        stream.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
+    }
+    eventually("the slow connections to be closed although they keep sending", || {
+        slow.retain_mut(|stream| {
+            let read = stream.write_all(b"x").and_then(|()| stream.read(&mut [0]));
+            read.is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
+        });
+        slow.is_empty().then_some(())
+    });
+    idle.iter_mut().for_each(probe);
 }

@@ -61,6 +61,7 @@ impl<H: Handler> Server<H> {
     fn spawn(&self, connection: Incoming, open: mpsc::Sender<Infallible>) {
         let (session, handler) = (connection.connect_info(), self.handler.clone());
         let service = service_fn(move |request: Request<hyper::body::Incoming>| {
+            session.head_received();
             let mut request = request.map(Body::new);
             request.extensions_mut().insert(Arc::clone(&session));
             request::handle(handler.clone(), request).map(Ok::<_, Infallible>).boxed()
@@ -87,7 +88,9 @@ impl<H: Handler> Server<H> {
 
 fn builder() -> Builder<TokioExecutor> {
     let mut builder = Builder::new(TokioExecutor::new());
-    builder.http1().timer(TokioTimer::new());
+    // hyper's timeout also runs between requests, and would close idle connections. The session limits
+    // both idle time and the time that request headers may take.
+    builder.http1().header_read_timeout(None);
     builder
         .http2()
         .timer(TokioTimer::new())

@@ -4,7 +4,7 @@
 use super::fair_share::Share;
 use super::{LINK_GREETING, ThrottledLog};
 use crate::clock;
-use proto::dial::sending_away;
+use proto::dial::{PREFACE, sending_away};
 use proto::tls::Facts;
 use rustls::pki_types::CertificateDer;
 use std::io;
@@ -24,6 +24,12 @@ const PREFACE_MAX: Duration = Duration::from_secs(5);
 
 /// One on which nothing was asked for so long ends.
 const IDLE_MAX: Duration = Duration::from_secs(600);
+
+/// Time limit for the headers of an HTTP/1.1 request, counted from their first byte.
+const HEAD_MAX: Duration = Duration::from_secs(30);
+
+/// The value of `Session::head_started_ms` while no request headers are arriving.
+const NO_HEAD: u64 = u64::MAX;
 
 /// One for which memory is held and that moves less than [`PACE_BYTES`] in so long ends.
 const STALL_MAX: Duration = Duration::from_secs(30);
@@ -54,6 +60,10 @@ pub struct Session {
     held: AtomicUsize,
     /// Milliseconds after `opened` at which a request last began or ended.
     active_ms: AtomicU64,
+    /// Milliseconds after `opened` at which an incomplete HTTP/1.1 request head began to arrive.
+    head_started_ms: AtomicU64,
+    /// The connection did not begin with the HTTP/2 preface.
+    is_http1: AtomicBool,
     /// Bytes read from it and written to it.
     read: AtomicU64,
     written: AtomicU64,
@@ -95,6 +105,8 @@ impl Session {
             open: AtomicU32::new(0),
             held: AtomicUsize::new(0),
             active_ms: AtomicU64::new(0),
+            head_started_ms: AtomicU64::new(NO_HEAD),
+            is_http1: AtomicBool::new(false),
             read: AtomicU64::new(0),
             written: AtomicU64::new(0),
             ended: Mutex::new(None),
@@ -147,9 +159,33 @@ impl Session {
         self.ended.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(why);
     }
 
+    /// Records bytes read from the connection. On HTTP/1.1, bytes between requests start a request head.
+    fn received(&self, bytes: &[u8]) {
+        let offset = self.read.fetch_add(bytes.len() as u64, Ordering::Relaxed);
+        if offset < PREFACE_BYTES
+            && PREFACE[offset as usize..].iter().zip(bytes).any(|(expected, it)| expected != it)
+        {
+            self.is_http1.store(true, Ordering::Relaxed);
+        }
+        if !bytes.is_empty()
+            && self.is_http1.load(Ordering::Relaxed)
+            && self.open.load(Ordering::Relaxed) == 0
+        {
+            let now_ms = self.opened.elapsed().as_millis() as u64;
+            self.head_started_ms.fetch_min(now_ms, Ordering::Relaxed);
+        }
+    }
+
+    /// Records that the headers of a request are complete.
+    pub(super) fn head_received(&self) {
+        self.head_started_ms.store(NO_HEAD, Ordering::Relaxed);
+        self.is_active();
+    }
+
     pub(super) fn begins(&self) {
         self.open.fetch_add(1, Ordering::Relaxed);
-        self.is_active();
+        // hyper may read the start of the body before the handler first runs, and that is no new head.
+        self.head_started_ms.store(NO_HEAD, Ordering::Relaxed);
     }
 
     pub(super) fn ends(&self) {
@@ -188,6 +224,10 @@ impl Session {
         }
         if self.is_link.load(Ordering::Relaxed) {
             return None;
+        }
+        let head_started = Duration::from_millis(self.head_started_ms.load(Ordering::Relaxed));
+        if age.saturating_sub(head_started) > HEAD_MAX {
+            return Some("its request headers did not arrive in time");
         }
         let active = Duration::from_millis(self.active_ms.load(Ordering::Relaxed));
         if self.open.load(Ordering::Relaxed) == 0 && age.saturating_sub(active) > IDLE_MAX {
@@ -351,7 +391,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Guarded<S> {
         let before = into.filled().len();
         let outcome = Pin::new(stream).poll_read(context, into);
         let heard = &into.filled()[before..];
-        this.session.read.fetch_add(heard.len() as u64, Ordering::Relaxed);
+        this.session.received(heard);
         if !heard.is_empty()
             && let Some(unread) = this.unread.take()
             && this.is_elsewhere(unread, heard)
@@ -419,5 +459,35 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Guarded<S> {
         let Some(stream) = &mut this.stream else { return Poll::Ready(Ok(())) };
         let outcome = Pin::new(stream).poll_shutdown(context);
         this.or_look(context, outcome)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::fair_share::FairShare;
+    use super::*;
+
+    #[tokio::test]
+    async fn only_http1_bytes_between_requests_start_the_header_timeout() {
+        let new = || {
+            let from = "127.0.0.1:2".parse().unwrap();
+            Session::new(from, false, None, IDLE_MAX, FairShare::new().join()).unwrap()
+        };
+        let is_timed = |it: &Session| it.head_started_ms.load(Ordering::Relaxed) != NO_HEAD;
+        let http2 = new();
+        PREFACE.chunks(5).chain([&b"frames"[..]]).for_each(|bytes| http2.received(bytes));
+        assert!(!is_timed(&http2));
+
+        let http1 = new();
+        http1.received(b"PUT /");
+        assert!(is_timed(&http1));
+        http1.head_received();
+        http1.received(b"body before the handler runs");
+        http1.begins();
+        http1.received(b"more body");
+        http1.ends();
+        assert!(!is_timed(&http1));
+        http1.received(b"G");
+        assert!(is_timed(&http1));
     }
 }
