@@ -208,3 +208,35 @@ fn an_idle_connection_outlives_slow_request_headers() {
     });
     idle.iter_mut().for_each(probe);
 }
+
+#[test]
+fn a_stored_write_is_acknowledged_when_response_memory_is_exhausted() {
+    const VALUE_BYTES: usize = 8 * 1024 * 1024;
+    let cluster = Cluster::start_with(1, |node| node.env.push(("KVD_CLIENT_MIB", "64".into())));
+    let address = &cluster.nodes[0].address;
+    let counter = "/v1/kv/default/counter";
+    assert_eq!(ask(address, ("PUT", KEY), &[], &[b'v'; 30]).status, 204);
+
+    // Unfinished uploads hold all but 28 bytes of the 32 MiB that one address may use.
+    let upload = |_| {
+        let mut stream = connect(address);
+        let head =
+            format!("PUT {KEY} HTTP/1.1\r\nhost: kvd\r\ncontent-length: {VALUE_BYTES}\r\n\r\n");
+        stream.write_all(&[head.into_bytes(), vec![0; VALUE_BYTES - 7]].concat()).unwrap();
+        stream
+    };
+    let mut uploads = [0; 4].map(upload);
+    let wait_until_refused = |path| {
+        eventually("a read to be refused", || (get(address, path).status == 429).then_some(()));
+    };
+    wait_until_refused(KEY);
+
+    // The request fits, and its response does not.
+    let batch = ask(address, ("POST", "/v1/kv/default"), &[], br#"{"key":"b","value":"12345"}"#);
+    assert_eq!((batch.status, batch.header("kvd-failed")), (200, ""), "{batch:?}");
+
+    uploads.iter_mut().for_each(|stream| stream.write_all(&[0; 6]).unwrap());
+    wait_until_refused("/v1/kv/default/b");
+    let add = ask(address, ("POST", &format!("{counter}?add=1000000")), &[], b"");
+    assert_eq!((add.status, &add.body[..]), (200, &b"1000000"[..]), "{add:?}");
+}

@@ -248,7 +248,11 @@ async fn admit<'a>(
         Some(session) => session.turn().await,
         None => None,
     };
-    Ok(Place { admitted, _turn: turn, _memory: from.get().cloned() })
+    let memory = from.get::<Arc<Lease>>().cloned();
+    if let (Some(memory), Right::Write) = (&memory, right) {
+        memory.begin_write();
+    }
+    Ok(Place { admitted, _turn: turn, _memory: memory })
 }
 
 /// A write, which the transport drops when the client gives up: one that was begun is to be on all replicas, or

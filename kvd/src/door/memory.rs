@@ -16,14 +16,14 @@ use http_body::{Body as HttpBody, Frame, SizeHint};
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use tonic::body::Body;
 use tower::{Layer, Service};
 
 /// How much memory the answer to a request takes until it is sent, put into its extensions by who
-/// makes it. Only where nothing was changed: it is refused if there is no room.
+/// makes it. If there is no room, the answer is refused, unless the request may have written something.
 #[derive(Clone, Copy, Debug)]
 pub struct AnswerBytes(pub usize);
 
@@ -40,13 +40,14 @@ impl ClientMemory {
         Arc::new(Self { bytes_max, held: AtomicUsize::new(0), of_address: Mutex::default() })
     }
 
-    fn take(&self, address: IpAddr, bytes: usize) -> bool {
+    /// Charges `bytes` to an address if they fit, or regardless of the limits if `overdraw` is set.
+    fn charge(&self, address: IpAddr, bytes: usize, overdraw: bool) -> bool {
         let mut of_address = self.of_address.lock().unwrap_or_else(PoisonError::into_inner);
         let held = self.held.load(Ordering::Relaxed);
         let its = of_address.entry(address).or_default();
         // One request always fits, however large: it is bounded by itself.
         let fits = *its == 0 || *its + bytes <= self.bytes_max / 2;
-        if held + bytes > self.bytes_max || !fits {
+        if !overdraw && (held + bytes > self.bytes_max || !fits) {
             if *its == 0 {
                 of_address.remove(&address);
             }
@@ -80,6 +81,8 @@ pub struct Lease {
     bytes: AtomicUsize,
     /// Of them, those on their way in or out.
     in_transit: AtomicUsize,
+    /// The request was admitted as a write, and may have stored something.
+    is_write: AtomicBool,
 }
 
 impl Lease {
@@ -95,11 +98,20 @@ impl Lease {
             session: Arc::clone(session),
             bytes: AtomicUsize::new(0),
             in_transit: AtomicUsize::new(0),
+            is_write: AtomicBool::new(false),
         })
     }
 
+    /// Records that the request is about to write. Its response is then sent even if it exceeds the memory
+    /// limit, because a refusal would tell the client to repeat a write that was applied. The excess is
+    /// charged, so new requests are refused until it is released.
+    pub fn begin_write(&self) {
+        self.is_write.store(true, Ordering::Relaxed);
+    }
+
     fn take(&self, bytes: usize) -> bool {
-        let taken = bytes == 0 || self.memory.take(self.session.ip(), bytes);
+        let overdraw = self.is_write.load(Ordering::Relaxed);
+        let taken = bytes == 0 || self.memory.charge(self.session.ip(), bytes, overdraw);
         if taken {
             self.session.holds(bytes);
             self.bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -417,17 +429,17 @@ mod tests {
     fn no_address_has_more_than_half_and_all_have_no_more_than_there_is() {
         let memory = ClientMemory::new(100);
         let [a, b, c] = [1, 2, 3].map(|last| IpAddr::from([10, 0, 0, last]));
-        assert!(memory.take(a, 30) && memory.take(a, 20));
-        assert!(!memory.take(a, 1), "half is its");
-        assert!(memory.take(b, 50));
-        assert!(!memory.take(c, 1), "all is taken");
+        assert!(memory.charge(a, 30, false) && memory.charge(a, 20, false));
+        assert!(!memory.charge(a, 1, false), "half is its");
+        assert!(memory.charge(b, 50, false));
+        assert!(!memory.charge(c, 1, false), "all is taken");
         memory.give_back(a, 50);
-        assert!(memory.take(c, 50));
+        assert!(memory.charge(c, 50, false));
         memory.give_back(c, 50);
-        assert!(memory.take(a, 50), "what was given back is there again");
+        assert!(memory.charge(a, 50, false), "what was given back is there again");
         memory.give_back(a, 50);
         memory.give_back(b, 50);
-        assert!(memory.take(a, 80), "one request fits, however large");
+        assert!(memory.charge(a, 80, false), "one request fits, however large");
         assert_eq!(memory.of_address.lock().unwrap().len(), 1);
     }
 }
