@@ -3,8 +3,11 @@
 
 use prost::Message;
 use proto::v1::PutRequest;
+use std::fs::{self, Permissions};
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tests::eventually;
 use tests::http::{Answer, ask, connect, say};
@@ -239,4 +242,58 @@ fn a_stored_write_is_acknowledged_when_response_memory_is_exhausted() {
     wait_until_refused("/v1/kv/default/b");
     let add = ask(address, ("POST", &format!("{counter}?add=1000000")), &[], b"");
     assert_eq!((add.status, &add.body[..]), (200, &b"1000000"[..]), "{add:?}");
+}
+
+fn mode(path: &Path) -> u32 {
+    fs::metadata(path).unwrap().permissions().mode() & 0o7777
+}
+
+/// A directory and everything below it, with their modes.
+fn modes(path: &Path) -> Vec<(PathBuf, u32)> {
+    // A running node may rename a file between the listing and this call.
+    let Ok(metadata) = fs::metadata(path) else { return Vec::new() };
+    let entries = fs::read_dir(path).into_iter().flatten();
+    let below = entries.flat_map(|entry| modes(&entry.unwrap().path()));
+    below.chain([(path.to_owned(), metadata.permissions().mode() & 0o7777)]).collect()
+}
+
+fn accessible_to_others(dir: &Path) -> Vec<PathBuf> {
+    modes(dir).into_iter().filter(|(_, mode)| mode & 0o077 != 0).map(|(path, _)| path).collect()
+}
+
+fn open_to_others(dir: &Path) {
+    for (path, _) in modes(dir) {
+        let mode = if path.is_dir() { 0o755 } else { 0o644 };
+        fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
+    }
+}
+
+#[test]
+fn only_the_owner_can_access_the_data_directory() {
+    let mut cluster = Cluster::start(1);
+    let node = &mut cluster.nodes[0];
+    let dir = node.data_dir.clone();
+    assert_eq!(ask(&node.address, ("PUT", KEY), &[], b"v").status, 204);
+    assert!(node.stop().success());
+    assert!(dir.join("audit.jsonl").exists() && modes(&dir.join("store")).len() > 2);
+    assert_eq!(accessible_to_others(&dir), [] as [PathBuf; 0]);
+
+    open_to_others(&dir);
+    node.start();
+    assert_eq!(accessible_to_others(&dir), [] as [PathBuf; 0]);
+    assert_eq!(get(&node.address, KEY).body, b"v");
+
+    // An operator's file keeps its mode and stays reachable, and so does the target of a link.
+    assert!(node.stop().success());
+    let (notes, target) = (dir.join("notes.txt"), dir.with_file_name("elsewhere"));
+    fs::write(&notes, "").unwrap();
+    fs::write(&target, "").unwrap();
+    let link = dir.join("audit.1.jsonl");
+    std::os::unix::fs::symlink(&target, &link).unwrap();
+    open_to_others(&dir);
+    node.start();
+    let mut open = accessible_to_others(&dir);
+    open.sort();
+    assert_eq!(open, [dir.clone(), link, notes]);
+    assert_eq!((mode(&dir), mode(&target)), (0o755, 0o644));
 }

@@ -2,6 +2,7 @@
 //! the data directory of the node that was asked.
 
 use crate::clock;
+use crate::storage::permissions::private_file;
 use proto::error::{code_name, detail};
 use serde::Serialize;
 use std::fs::File;
@@ -98,7 +99,7 @@ impl Audit {
         }
         let file = match &mut *open {
             Some(file) => file,
-            none => none.insert(File::options().create(true).append(true).open(path)?),
+            none => none.insert(private_file().create(true).append(true).open(path)?),
         };
         // A line is there whole or not at all: of a full disk it may get a part.
         let length = file.metadata()?.len();

@@ -1,6 +1,7 @@
 //! The files of one data directory, as the log and the database see them: a real directory, or in
 //! tests a simulated one that loses power, tears writes and lies about syncs.
 
+use super::permissions::{create_private_dir, private_file, restrict};
 use std::fmt;
 use std::fs::{self, File};
 use std::io;
@@ -130,7 +131,8 @@ pub struct RealDisk {
 impl RealDisk {
     /// The directory at `path`, made if it is not there.
     pub fn new(path: &Path) -> io::Result<Self> {
-        fs::create_dir_all(path)?;
+        create_private_dir(path)?;
+        restrict(path, |_| true);
         if let Some(parent) = path.parent() {
             File::open(parent)?.sync_all()?;
         }
@@ -146,8 +148,7 @@ impl Disk for RealDisk {
 
     fn open(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
         let path = self.path.join(name);
-        let file =
-            File::options().read(true).write(true).create(true).truncate(false).open(path)?;
+        let file = private_file().read(true).write(true).create(true).truncate(false).open(path)?;
         // Nothing is read ahead. What is, the page cache keeps in pieces of up to 2 MiB (large folios, which ext4 has
         // since Linux 6.16), and whoever later writes 4 KiB there has the whole piece written again.
         #[cfg(target_os = "linux")]

@@ -17,6 +17,7 @@
 //! The directory then remembers that it lost data until the node is level with its replicas
 //! ([`crate::dynamo::vote`]).
 
+use super::permissions::{create_private_dir, private_file, restrict};
 use crate::clock;
 use crate::dynamo::feature::Level;
 use crate::dynamo::node::{Incarnation, Uid};
@@ -149,7 +150,7 @@ impl Directory {
     /// Locks `path` (made if it is not there) and reads who lives in it. The store then begins a
     /// life in it, once it has seen what the database says.
     pub fn open(path: &Path) -> Result<Self, DirectoryError> {
-        fs::create_dir_all(path).map_err(io_error(path, "making it"))?;
+        create_private_dir(path).map_err(io_error(path, "making it"))?;
         if let Ok(parent) = path.canonicalize().map(|path| path.join("..")) {
             let synced = File::open(&parent).and_then(|parent| parent.sync_all());
             synced.map_err(io_error(path, "making it for good"))?;
@@ -161,6 +162,8 @@ impl Directory {
         };
         let uid = parse_hex(path, &facts.uid).map(Uid)?;
         let incarnation = parse_hex(path, &facts.incarnation).map(Incarnation)?;
+        // Only now is the directory known to be a node's.
+        restrict(path, is_node_file);
         let directory = Self {
             path: path.to_owned(),
             recovered: 0,
@@ -354,7 +357,8 @@ impl Directory {
         let temporary = self.path.join("identity.toml.new");
         let text = toml::to_string(&self.facts).expect("a flat struct is valid TOML");
         let write = || -> io::Result<()> {
-            let mut file = File::create(&temporary)?;
+            let mut file =
+                private_file().write(true).create(true).truncate(true).open(&temporary)?;
             file.write_all(text.as_bytes())?;
             file.sync_all()?;
             fs::rename(&temporary, &target)?;
@@ -364,6 +368,14 @@ impl Directory {
     }
 }
 
+/// Whether an entry with this name belongs in a data directory.
+fn is_node_file(name: &str) -> bool {
+    let is_audit_log = name.starts_with("audit.") && name.ends_with(".jsonl");
+    is_audit_log
+        || name.starts_with(IDENTITY_FILE)
+        || [LOCK_FILE, STORE_DIR, LOST_AND_FOUND].contains(&name)
+}
+
 /// A life as the file names it; a new database names none.
 fn life_name(life: Option<u128>) -> String {
     life.map_or_else(|| "none".into(), |life| format!("{life:032x}"))
@@ -371,7 +383,7 @@ fn life_name(life: Option<u128>) -> String {
 
 fn lock(path: &Path) -> Result<File, DirectoryError> {
     let file = path.join(LOCK_FILE);
-    let lock = File::options().create(true).truncate(false).write(true).open(&file);
+    let lock = private_file().create(true).truncate(false).write(true).open(&file);
     let lock = lock.map_err(io_error(&file, "opening it"))?;
     match lock.try_lock() {
         Ok(()) => {

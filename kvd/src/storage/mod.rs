@@ -13,6 +13,7 @@
 //! | `run` | the bytes of a sorted run of records (pure) |
 //! | `shards` | the database: one redb file for each range of tokens |
 //! | `reserve` | room on the disk for when there is none |
+//! | `permissions` | owner-only modes for files and directories |
 //! | `disk` | the files, as the log and the database see them |
 //!
 //! **Invariant: a write is answered only when it is fsynced.** **Invariant: any error of the disk
@@ -25,6 +26,7 @@ mod engine;
 mod error;
 pub mod identity;
 mod locks;
+pub mod permissions;
 pub mod recent;
 pub mod record;
 pub mod reserve;
