@@ -9,6 +9,7 @@ use crate::cluster::heal::gc;
 use crate::cluster::heal::scrub::Pace;
 use crate::cluster::operate::disk::Watermarks;
 use crate::door::Limits;
+use crate::door::browser::{AllowedHosts, AllowedOrigins};
 use crate::dynamo::feature::Level;
 use crate::stderr::LogFormat;
 use crate::tls::TlsFiles;
@@ -213,6 +214,14 @@ pub struct Flags {
     /// Listen on an address that others can reach although nothing is secured.
     #[arg(long, env = "KVD_INSECURE", num_args = 0..=1, default_missing_value = "true")]
     pub insecure: Option<bool>,
+    /// Origins whose web pages may send requests, separated by commas, such as `https://app.example.net`.
+    /// Other cross-origin browser requests are rejected.
+    #[arg(long, env = "KVD_ALLOWED_ORIGINS", value_name = "ORIGINS")]
+    pub allowed_origins: Option<AllowedOrigins>,
+    /// Public host names, other than the advertised one, that browsers may use over plain HTTP, separated
+    /// by commas; * turns off this protection against DNS rebinding.
+    #[arg(long, env = "KVD_ALLOWED_HOSTS", value_name = "HOSTS")]
+    pub allowed_hosts: Option<AllowedHosts>,
     /// How long a connection lasts, whoever has it: then another is made, with the certificates of that
     /// day. Default: 1h.
     #[arg(long, env = "KVD_CONNECTION_AGE", value_name = "TIME")]
@@ -277,6 +286,8 @@ struct File {
     tls_client_ca: Option<PathBuf>,
     access: Option<PathBuf>,
     insecure: Option<bool>,
+    allowed_origins: Option<AllowedOrigins>,
+    allowed_hosts: Option<AllowedHosts>,
     connection_age: Option<Cycle>,
     #[serde(default, deserialize_with = "connections_max")]
     connections_max: Option<u32>,
@@ -325,6 +336,10 @@ pub struct Config {
     pub tls: Option<TlsFiles>,
     /// Which client may do what; none: everybody everything.
     pub access: Option<PathBuf>,
+    /// Origins whose web pages may send cross-origin requests.
+    pub allowed_origins: AllowedOrigins,
+    /// Public host names that browsers may use over plain HTTP.
+    pub allowed_hosts: AllowedHosts,
     /// Who may come in.
     pub limits: Limits,
     /// Memory for what clients send and are sent, bytes.
@@ -413,6 +428,8 @@ impl Config {
             metrics_listen: flags.metrics_listen.or(file.metrics_listen).map(|listen| listen.0),
             tls,
             access,
+            allowed_origins: flags.allowed_origins.or(file.allowed_origins).unwrap_or_default(),
+            allowed_hosts: flags.allowed_hosts.or(file.allowed_hosts).unwrap_or_default(),
             limits,
             client_bytes: flags.client_mib.or(file.client_mib).unwrap_or(256) as usize
                 * 1024
@@ -639,7 +656,7 @@ macro_rules! deserialize_from_text {
     )*};
 }
 
-deserialize_from_text!(Listen, Advertise, Cycle);
+deserialize_from_text!(Listen, Advertise, Cycle, AllowedOrigins, AllowedHosts);
 
 #[cfg(test)]
 #[path = "../../tests/src/said.rs"]

@@ -22,6 +22,7 @@ use crate::cluster::operate::{certs, compact, disk, status};
 use crate::cluster::request::batch::Batches;
 use crate::cluster::request::scan::Scans;
 use crate::config::{Config, memory};
+use crate::door::browser::BrowserPolicy;
 use crate::door::memory::{ClientMemory, MemoryLayer};
 use crate::door::request::Handler;
 use crate::door::serve::Server;
@@ -168,14 +169,14 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         let memory = MemoryLayer { memory: Arc::clone(&memory), intake, stats };
         let http = HttpLayer { daemon: Arc::clone(&daemon), serves: Serves::All };
         let handler = memory.layer(http.layer(services.clone()));
-        server(&node, &config, handler).run(ReceiverStream::new(incoming))
+        server(&node, &config, config.tls.is_some(), handler).run(ReceiverStream::new(incoming))
     };
     if let Some(listener) = for_metrics {
         tracing::info!(address = %listener.local_addr()?, "serving metrics");
         let door = Door::new(None, Limits { age: config.limits.age, ..METRICS_LIMITS }, addresses);
         let entrants = door.open(listener, for_clients.handle().clone());
         let http = HttpLayer { daemon: Arc::clone(&daemon), serves: Serves::Metrics };
-        let server = server(&node, &config, http.layer(Routes::default()));
+        let server = server(&node, &config, false, http.layer(Routes::default()));
         for_clients.handle().spawn(serve_metrics(server, entrants));
     }
     node.spawn(serve_links(Arc::clone(&daemon), entrants.links));
@@ -411,8 +412,11 @@ async fn serve_links(daemon: Arc<Daemon>, mut callers: mpsc::Receiver<LinkCaller
 }
 
 /// The HTTP server for one port.
-fn server<H>(node: &Node, config: &Config, handler: H) -> Server<H> {
-    Server { handler, connection_age: config.limits.age, stop: node.stop.clone() }
+fn server<H>(node: &Node, config: &Config, is_tls: bool, handler: H) -> Server<H> {
+    let (origins, hosts) = (config.allowed_origins.clone(), config.allowed_hosts.clone());
+    let browsers =
+        Arc::new(BrowserPolicy { origins, hosts, advertised: node.address.clone(), is_tls });
+    Server { handler, browsers, connection_age: config.limits.age, stop: node.stop.clone() }
 }
 
 async fn storage_stopped(store: &Store) -> String {

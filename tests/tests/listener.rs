@@ -297,3 +297,113 @@ fn only_the_owner_can_access_the_data_directory() {
     assert_eq!(open, [dir.clone(), link, notes]);
     assert_eq!((mode(&dir), mode(&target)), (0o755, 0o644));
 }
+
+/// A request with its own `Host` header. A PUT stores `v`.
+fn ask_host(address: &str, host: &str, method: &str, headers: &[(&str, &str)]) -> Answer {
+    let body = if method == "PUT" { "v" } else { "" };
+    let headers: String =
+        headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
+    let request = format!(
+        "{method} {KEY} HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\ncontent-length: {}\r\n{headers}\r\n{body}",
+        body.len()
+    );
+    say(&mut connect(address), request.as_bytes(), false)
+}
+
+#[test]
+fn cross_origin_requests_are_rejected() {
+    let cluster = Cluster::start(1);
+    let address = &cluster.nodes[0].address;
+    let batch = |headers: &[(&str, &str)]| {
+        ask(address, ("POST", "/v1/kv/default"), headers, br#"{"key":"k","value":"v"}"#)
+    };
+    for headers in [
+        &[("origin", "http://other.example")][..],
+        &[("origin", "null")],
+        &[("origin", "http://kvd:3000")],
+        &[("origin", "https://kvd"), ("sec-fetch-site", "cross-site")],
+        &[("sec-fetch-site", "same-site")],
+        &[("sec-fetch-site", "cross-site"), ("sec-fetch-dest", "document")],
+    ] {
+        assert_fails(&batch(headers), 403, "not_applied");
+    }
+    let preflight = [("origin", "http://other.example"), ("access-control-request-method", "PUT")];
+    let preflight = ask(address, ("OPTIONS", KEY), &preflight, b"");
+    assert_eq!((preflight.status, preflight.header("access-control-allow-origin")), (403, ""));
+    let read = |destination| {
+        let headers = [("sec-fetch-site", "cross-site"), ("sec-fetch-dest", destination)];
+        ask(address, ("GET", KEY), &headers, b"")
+    };
+    assert_fails(&read("script"), 403, "");
+    assert_eq!(read("document").status, 404, "a link can be followed, and nothing was stored");
+
+    // Same-origin pages: direct, behind an HTTPS proxy, and behind a plain-HTTP proxy.
+    for headers in [
+        &[("origin", "http://kvd")][..],
+        &[("origin", "https://app.example"), ("sec-fetch-site", "same-origin")],
+        &[("origin", "http://app.example"), ("x-forwarded-host", "app.example")],
+    ] {
+        assert_eq!(batch(headers).status, 200, "{headers:?}");
+    }
+}
+
+#[test]
+fn a_configured_origin_gets_cors_responses() {
+    let origin = ("origin", "https://app.example");
+    let cluster = Cluster::start_with(1, |node| {
+        node.env.push(("KVD_ALLOWED_ORIGINS", format!("http://localhost:3000,{}", origin.1)));
+    });
+    let address = &cluster.nodes[0].address;
+    let headers = [
+        origin,
+        ("access-control-request-method", "PUT"),
+        ("access-control-request-headers", "kvd-context,kvd-ttl"),
+    ];
+    let preflight = ask(address, ("OPTIONS", KEY), &headers, b"");
+    assert_eq!(preflight.status, 204);
+    assert_eq!(preflight.header("access-control-allow-methods"), "PUT");
+    assert_eq!(preflight.header("access-control-allow-headers"), "kvd-context,kvd-ttl");
+
+    let headers = [origin, ("sec-fetch-site", "cross-site")];
+    let put = ask(address, ("PUT", KEY), &headers, b"v");
+    let exposed: Vec<&str> = put.header("access-control-expose-headers").split(", ").collect();
+    assert!(
+        put.status == 204 && exposed.contains(&"kvd-context") && exposed.contains(&"etag"),
+        "{put:?}"
+    );
+    let error = ask(address, ("GET", "/v1/kv/unknown/k"), &headers, b"");
+    for answer in [preflight, put, error] {
+        assert_eq!(answer.header("access-control-allow-origin"), origin.1, "{answer:?}");
+    }
+    let lookalike = [("origin", "https://app.example.other.example")];
+    assert_fails(&ask(address, ("PUT", KEY), &lookalike, b"v"), 403, "not_applied");
+}
+
+#[test]
+fn dns_rebinding_is_rejected_and_other_clients_may_use_any_host() {
+    let metrics = free_address();
+    let cluster = Cluster::start_with(1, |node| {
+        node.env.push(("KVD_ALLOWED_HOSTS", "kv.example".into()));
+        node.env.push(("KVD_METRICS_LISTEN", metrics.clone()));
+    });
+    let address = &cluster.nodes[0].address;
+    let rebound = "rebound.example:7400";
+    let browser = [("accept-language", "en"), ("accept-encoding", "gzip, deflate")];
+    let write = [("origin", "http://rebound.example:7400"), ("x-forwarded-host", "localhost")];
+    assert_fails(&ask_host(address, rebound, "PUT", &write), 403, "not_applied");
+    assert_fails(&ask_host(address, rebound, "GET", &browser), 403, "");
+    assert_fails(&ask_host(&metrics, rebound, "GET", &browser), 403, "");
+
+    assert_eq!(ask_host(address, rebound, "PUT", &[]).status, 204);
+    let powershell = [("user-agent", "Mozilla/5.0 PowerShell/7.4"), browser[1]];
+    let node_js = [("accept-language", "*"), browser[1], ("sec-fetch-mode", "cors")];
+    let behind_https_proxy = [browser[0], browser[1], ("sec-fetch-site", "same-origin")];
+    for headers in [&[][..], &powershell, &node_js, &behind_https_proxy] {
+        assert_eq!(ask_host(address, rebound, "GET", headers).body, b"v", "{headers:?}");
+    }
+    for host in [address, "localhost:7400", "kvd_upstream", "kv.example:7400"] {
+        let answer = ask_host(address, host, "GET", &browser);
+        assert_eq!(answer.body, b"v", "{host}");
+        assert_eq!(answer.header("cross-origin-resource-policy"), "same-origin");
+    }
+}

@@ -25,6 +25,30 @@ pub fn timed_out(limit: Duration) -> Failure {
     with_unknown_outcome(ErrorCode::QuorumUnmet, "the request timed out", why)
 }
 
+/// A web page on another origin sent the request. Browsers do not always name that origin.
+pub fn cross_origin(origin: Option<&str>) -> Failure {
+    let why = match origin {
+        Some(origin) => format!("the request came from a web page at {origin:?}"),
+        None => "the request came from a web page on another origin".into(),
+    };
+    let advice = "to allow that page, add its origin to --allowed-origins on the node";
+    forbidden("cross-origin request rejected", why, advice)
+}
+
+/// A browser reached the node under a name that an attacker could control.
+pub fn unknown_host(host: &str) -> Failure {
+    let why = format!("a browser used the unknown host {host:?}, which may be DNS rebinding");
+    let advice = "use the node's IP address, or add the name to --allowed-hosts on the node";
+    forbidden("host name not allowed", why, advice)
+}
+
+fn forbidden(what: &str, why: String, advice: &str) -> Failure {
+    let mut failure = errors::argument(what, why);
+    failure.code = ErrorCode::NotPermitted.into();
+    failure.advice = advice.into();
+    failure
+}
+
 fn with_unknown_outcome(code: ErrorCode, what: &str, why: String) -> Failure {
     Box::new(ErrorDetail {
         code: code.into(),

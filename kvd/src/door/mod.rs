@@ -8,6 +8,7 @@
 //! | `session` | one connection: who it is, and when it has to end |
 //! | `serve` | the HTTP/1.1 and HTTP/2 server |
 //! | `request` | rules that apply to every request, around its handler |
+//! | `browser` | cross-origin requests and DNS rebinding |
 //! | `failures` | errors that the listener reports itself |
 //! | `coalesce` | answers of one HTTP/2 connection, sent together |
 //! | `fair_share` | how the node is shared between connections |
@@ -18,6 +19,7 @@
 //! | `trace` | to which trace of its client a request belongs |
 //! | `slow` | tells of requests that take long |
 
+pub mod browser;
 pub mod coalesce;
 pub mod connect_rate;
 pub mod failures;

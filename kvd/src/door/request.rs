@@ -1,5 +1,6 @@
 //! Rules that apply to every request on every path, around its handler.
 
+use super::browser::BrowserPolicy;
 use super::failures;
 use super::protocol::Protocol;
 use super::timeout::grpc_timeout;
@@ -11,6 +12,7 @@ use http::{Method, Request, Response};
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use std::convert::Infallible;
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 use tokio::time::timeout_at;
@@ -41,13 +43,27 @@ impl<S> Handler for S where
 }
 
 /// Responds to one request. Failures are reported in the protocol that the request uses.
-pub(super) async fn handle(handler: impl Handler, request: Request<Body>) -> Response<Body> {
+pub(super) async fn handle(
+    handler: impl Handler,
+    browsers: Arc<BrowserPolicy>,
+    request: Request<Body>,
+) -> Response<Body> {
     let protocol = Protocol::of(&request);
     let is_read = protocol.is_read(&request);
     let refuse =
         |failure| protocol.refuse(&if is_read { errors::of_a_read(failure) } else { failure });
     let is_head = request.method() == Method::HEAD;
-    let mut response = with_time_limit(handler, protocol, request).await.unwrap_or_else(refuse);
+    let mut response = match browsers.check(&request) {
+        Ok(sender) => {
+            let mut response = match sender.preflight(&request) {
+                Some(response) => response,
+                None => with_time_limit(handler, protocol, request).await.unwrap_or_else(refuse),
+            };
+            sender.add_headers(response.headers_mut());
+            response
+        }
+        Err(failure) => refuse(failure),
+    };
     if is_head {
         remove_body(&mut response);
     }

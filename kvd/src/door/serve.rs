@@ -4,6 +4,7 @@
 //! as `200 OK` with a `grpc-status` header, which an HTTP client takes for success.
 
 use super::Incoming;
+use super::browser::BrowserPolicy;
 use super::request::{self, Handler};
 use futures_util::{FutureExt, Stream, StreamExt};
 use http::Request;
@@ -35,6 +36,8 @@ const RESETS_MAX: usize = 20;
 pub struct Server<H> {
     /// Handles the requests.
     pub handler: H,
+    /// Which browser requests are accepted.
+    pub browsers: Arc<BrowserPolicy>,
     /// Age at which a connection is shut down gracefully.
     pub connection_age: Duration,
     /// Starts a graceful shutdown of all connections.
@@ -60,11 +63,14 @@ impl<H: Handler> Server<H> {
     /// Serves one connection in its own task, and drops `open` when the connection has closed.
     fn spawn(&self, connection: Incoming, open: mpsc::Sender<Infallible>) {
         let (session, handler) = (connection.connect_info(), self.handler.clone());
+        let browsers = Arc::clone(&self.browsers);
         let service = service_fn(move |request: Request<hyper::body::Incoming>| {
             session.head_received();
             let mut request = request.map(Body::new);
             request.extensions_mut().insert(Arc::clone(&session));
-            request::handle(handler.clone(), request).map(Ok::<_, Infallible>).boxed()
+            request::handle(handler.clone(), Arc::clone(&browsers), request)
+                .map(Ok::<_, Infallible>)
+                .boxed()
         });
         let connection = builder().serve_connection(TokioIo::new(connection), service).into_owned();
         // A child token, because polling the shared one would take a lock that all connections contend for.
