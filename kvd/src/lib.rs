@@ -15,6 +15,7 @@ pub mod door;
 pub mod dynamo;
 pub mod errors;
 pub mod health;
+pub mod panics;
 pub mod preemption;
 pub mod server;
 pub mod stderr;

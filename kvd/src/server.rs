@@ -29,6 +29,7 @@ use crate::door::serve::Server;
 use crate::door::session::LinkCaller;
 use crate::door::{Door, Entrants, Limits, Stream};
 use crate::health::Health;
+use crate::panics;
 use crate::stderr;
 use crate::storage::disk::RealDisk;
 use crate::storage::identity::{Directory, STORE_DIR};
@@ -117,7 +118,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         hint_bytes_max: config.hint_bytes_max,
     };
     let store = Store::open(&mut directory, Arc::new(disk), &options)?;
-    abort_on_panic();
+    panics::install_hook(shards::is_guarded);
     let (incarnation, start) = (directory.incarnation(), directory.start().count);
     let outgoing = outgoing(listener.local_addr()?.ip(), &own_address);
     let access = (access, config.access.clone());
@@ -271,18 +272,6 @@ fn run_parts(node: &Arc<Node>, config: &Config) -> Arc<Daemon> {
 fn outgoing(listens_on: IpAddr, advertised: &str) -> Option<IpAddr> {
     let advertised: SocketAddr = advertised.parse().ok()?;
     (advertised.ip() == listens_on && !listens_on.is_unspecified()).then_some(listens_on)
-}
-
-/// A panic is a bug, and a node in a state nobody thought of must not go on voting.
-fn abort_on_panic() {
-    let report = std::panic::take_hook();
-    std::panic::set_hook(Box::new(move |info| {
-        report(info);
-        if !shards::is_guarded() {
-            stderr::finish();
-            std::process::abort();
-        }
-    }));
 }
 
 /// Every connection is an open file, and so is every file of the store.

@@ -407,3 +407,119 @@ fn dns_rebinding_is_rejected_and_other_clients_may_use_any_host() {
         assert_eq!(answer.header("cross-origin-resource-policy"), "same-origin");
     }
 }
+
+/// These tests need the fault injection that only builds with debug assertions have.
+#[cfg(debug_assertions)]
+mod panics {
+    use super::*;
+    use proto::v1::{ErrorCode, GetRequest, Outcome};
+    use std::os::unix::process::ExitStatusExt;
+    use tests::process::{Node, ok, text};
+
+    fn start(count: usize) -> Cluster {
+        let cluster = Cluster::start_with(count, |node| {
+            node.env.push(("KVD_INJECT_PANICS", "1".into()));
+            node.may_fail = true;
+        });
+        let names: Vec<&str> = cluster.nodes.iter().map(|node| node.name.as_str()).collect();
+        (0..count).for_each(|position| cluster.wait_until_up(position, &names));
+        cluster
+    }
+
+    fn panic_count(node: &Node) -> usize {
+        let page = text(&get(&node.address, "/metrics").body);
+        let count = page.lines().find_map(|line| line.strip_prefix("kvd_request_panics_total "));
+        count.unwrap().parse().unwrap()
+    }
+
+    fn put(node: &Node, path: &str) -> Answer {
+        ask(&node.address, ("PUT", &format!("/v1/kv/{path}")), &[], b"v")
+    }
+
+    /// Checks that every node has logged each of its panics, still serves, and stops cleanly.
+    fn assert_all_survived(mut cluster: Cluster) {
+        for node in &cluster.nodes {
+            eventually("each panic to be logged", || {
+                let logged = node.log().matches("request handler panicked").count();
+                (logged == panic_count(node)).then_some(())
+            });
+            assert_eq!(put(node, "default/other").status, 204);
+        }
+        assert!(cluster.nodes.iter_mut().all(|node| node.stop().success()));
+    }
+
+    #[test]
+    fn a_panic_fails_only_its_request() {
+        let cluster = start(1);
+        let node = &cluster.nodes[0];
+        let (key, path) = ("panic-at-coordinator", "/v1/kv/default/panic-at-coordinator");
+        for method in ["PUT", "DELETE"] {
+            assert_fails(&ask(&node.address, (method, path), &[], b""), 504, "unknown");
+        }
+        assert_fails(&get(&node.address, path), 500, "");
+        let batch = format!(r#"{{"key":"{key}","value":"v"}}"#);
+        let batch = ask(&node.address, ("POST", "/v1/kv/default"), &[], batch.as_bytes());
+        assert_fails(&batch, 504, "unknown");
+
+        let mut kv = cluster.client(0).kv();
+        let failure = |status| proto::error::detail(&status).map(|it| (it.code(), it.outcome()));
+        let write = cluster.block_on(kv.put(PutRequest { key: key.into(), ..Default::default() }));
+        assert_eq!(failure(write.unwrap_err()), Some((ErrorCode::Internal, Outcome::Unknown)));
+        let mut read = |key: &'static str| {
+            cluster.block_on(kv.get(GetRequest { key: key.into(), ..Default::default() }))
+        };
+        assert_eq!(
+            failure(read(key).unwrap_err()),
+            Some((ErrorCode::Internal, Outcome::Unspecified))
+        );
+        read("other").expect("the connection survives");
+
+        assert_eq!(panic_count(node), 6);
+        let page = text(&get(&node.address, "/metrics").body);
+        assert!(page.contains("\nkvd_requests_under_way 0"), "a permit leaked:\n{page}");
+        assert_all_survived(cluster);
+    }
+
+    #[test]
+    fn panics_on_peers_and_after_the_response_stop_no_node() {
+        let cluster = start(3);
+        let total = || cluster.nodes.iter().map(panic_count).sum::<usize>();
+        ok(cluster.kvctl(&["keyspaces", "create", "single", "--n", "1"]));
+
+        // The key's only replica stores it, and the other two nodes forward it.
+        let mut statuses: Vec<u16> = cluster
+            .nodes
+            .iter()
+            .map(|node| put(node, "single/panic-at-forwarded").status)
+            .collect();
+        statuses.sort_unstable();
+        assert_eq!((statuses, total()), (vec![204, 504, 504], 2));
+
+        eventually("a write to continue after its response", || {
+            assert_eq!(put(&cluster.nodes[0], "default/panic-at-background").status, 204);
+            (total() > 2).then_some(())
+        });
+
+        let (node, peers) = (&cluster.nodes[0], &cluster.nodes[1..]);
+        let counts = || peers.iter().map(panic_count).sum::<usize>();
+        let before = counts();
+        assert_fails(&get(&node.address, "/v1/kv/default/panic-at-replica"), 503, "");
+        assert!(counts() >= before + 2);
+        let before = counts();
+        let blind = PutRequest { key: "panic-at-replica".into(), ..Default::default() };
+        let status = cluster.block_on(cluster.client(0).kv().put(blind)).unwrap_err();
+        assert_eq!(proto::error::detail(&status).unwrap().outcome(), Outcome::Unknown);
+        assert!(counts() >= before + 2);
+        assert_all_survived(cluster);
+    }
+
+    #[test]
+    fn a_panic_in_storage_aborts_the_node_even_inside_a_request() {
+        let mut cluster = start(1);
+        let write = PutRequest { key: "panic-at-storage".into(), ..Default::default() };
+        cluster.block_on(cluster.client(0).kv().put(write)).unwrap_err();
+        let node = &mut cluster.nodes[0];
+        assert_eq!(node.wait_for_end().signal(), Some(rustix::process::Signal::ABORT.as_raw()));
+        assert!(node.log().contains("injected panic at storage"), "{}", node.log());
+    }
+}

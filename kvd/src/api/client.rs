@@ -6,16 +6,16 @@
 use super::caller::session;
 use super::daemon::Daemon;
 use crate::access::Right;
-use crate::clock;
 use crate::cluster::node::Node;
 use crate::cluster::operate::hot;
 use crate::cluster::request::{get, put};
 use crate::door::intake::Admitted;
 use crate::door::memory::Lease;
 use crate::door::timeout::timeout_ms;
-use crate::door::trace;
+use crate::door::{failures, trace};
 use crate::errors::{self, Failure};
 use crate::telemetry::requests::Kind;
+use crate::{clock, panics};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use proto::v1::{
@@ -183,6 +183,7 @@ pub(super) async fn list(
 
 /// Counts a request for a key, or for those that begin so.
 fn note(node: &Node, keyspace: &str, key: &Bytes) {
+    panics::inject("coordinator", key);
     hot::note(|| Some((node.cluster().ok()?.keyspace(keyspace).ok()?.id(), key.clone())));
 }
 
@@ -260,8 +261,12 @@ async fn admit<'a>(
 struct SeenThrough<T: 'static>(Option<BoxFuture<'static, T>>);
 
 /// Sees `write` through whoever waits for it.
-fn see_through<T: 'static>(write: impl Future<Output = T> + Send + 'static) -> SeenThrough<T> {
-    SeenThrough(Some(Box::pin(write)))
+fn see_through<T: 'static>(
+    write: impl Future<Output = Result<T, Failure>> + Send + 'static,
+) -> SeenThrough<Result<T, Failure>> {
+    // Contained here rather than only by the listener: the write may outlive its request, and must never
+    // be resumed in the background after it has panicked.
+    SeenThrough(Some(Box::pin(failures::contain(write))))
 }
 
 impl<T: 'static> Future for SeenThrough<T> {

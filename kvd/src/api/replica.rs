@@ -3,7 +3,6 @@
 use super::caller::session;
 use super::daemon::Daemon;
 use super::reply::respond;
-use crate::clock;
 use crate::cluster::change::sizes_here;
 use crate::cluster::heal::partitions;
 use crate::cluster::link::far_end::{self, Answers, FarEnd, part_ended};
@@ -16,10 +15,12 @@ use crate::cluster::node::wire::{layout_id, version};
 use crate::cluster::operate::{certs, compact, drain, events, hot};
 use crate::cluster::replica::{answers, damaged, decide, many};
 use crate::cluster::request::{put, register, scan};
+use crate::door::failures::{self, contain};
 use crate::door::slow::{Part, Task};
 use crate::door::trace::Trace;
 use crate::dynamo::node::KeyspaceId;
 use crate::errors::{self, Failure};
+use crate::{clock, panics};
 use bytes::Bytes;
 use futures_util::Stream;
 use proto::v1::replica_server::Replica;
@@ -139,7 +140,13 @@ impl Daemon {
             keys: calls,
             since,
         });
-        let work = Box::pin(async move { answers::merge_all(&node, from, asks).await });
+        let ids: Vec<u64> = asks.iter().map(|(id, _)| *id).collect();
+        let work = panics::contain(Box::pin(async move {
+            asks.iter().for_each(|(_, ask)| panics::inject("replica", &ask.key));
+            answers::merge_all(&node, from, asks).await
+        }));
+        let fail_all = |_| ids.into_iter().map(|id| (id, Err(failures::panicked()))).collect();
+        let work = async move { work.await.unwrap_or_else(fail_all) };
         link.later_all(calls, Duration::from_millis(patience_ms.into()), part, work).await;
     }
 
@@ -152,7 +159,12 @@ impl Daemon {
         since: Instant,
     ) -> Option<Result<answer::Body, Failure>> {
         let began = clock::now();
-        let outcome = answers::read(&self.node, cluster, ask)?;
+        let outcome = panics::contain_sync(|| {
+            panics::inject("replica", &ask.key);
+            answers::read(&self.node, cluster, ask)
+        });
+        let outcome =
+            outcome.unwrap_or_else(|_| Some(Err(errors::of_a_read(failures::panicked()))))?;
         if !link.is_bulk && (self.node.intake.slow.is_slow(since) || Trace::is_told_of()) {
             let failed = outcome.as_ref().map(drop).map_err(|failure| failure.code());
             part_ended(&self.node, link.from, &read_part(ask, since), began, Some(failed));
@@ -173,7 +185,7 @@ impl Daemon {
         let lane = if link.is_bulk { Lane::Bulk } else { Lane::Requests };
         let until = damaged::patience(clock::now() + patience);
         let work = async move { answers::read_later(&node, from, ask, (lane, until)).await };
-        link.later_part(id, patience, part, work).await;
+        link.later_part(id, patience, part, contain(work)).await;
     }
 
     /// What is quick is answered on the spot; what waits for a disk or a peer gets a task.
@@ -199,7 +211,7 @@ impl Daemon {
             }
             Some(call::Body::Hint(ask)) => {
                 let work = async move { answers::keep_hint(&node, ask).await };
-                link.later_part(id, patience, part, work).await;
+                link.later_part(id, patience, part, contain(work)).await;
             }
             Some(call::Body::Scrub(ask)) => {
                 link.answer(id, Ok(answer::Body::Scrub(self.scrub.here(ask)))).await;
@@ -289,23 +301,26 @@ impl Daemon {
             }
             Some(call::Body::MergeMany(ask)) => {
                 let work = async move { many::merge(&node, ask).await };
-                link.later_part(id, patience, part, work).await;
+                link.later_part(id, patience, part, contain(work)).await;
             }
             Some(call::Body::ReadMany(ask)) => {
                 let work = async move { many::read(&node, ask).await };
-                link.later_part(id, patience, part, work).await;
+                link.later_part(id, patience, part, contain(work)).await;
             }
             Some(call::Body::Decide(ask)) if ask.settle => {
                 let work = async move { register::settle(&node, ask, patience).await };
-                link.later_part(id, patience, part, work).await;
+                link.later_part(id, patience, part, contain(work)).await;
             }
             Some(call::Body::Decide(ask)) => {
                 let from = link.from;
                 let work = async move { decide::asked(&node, from, ask).await };
-                link.later_part(id, patience, part, work).await;
+                link.later_part(id, patience, part, contain(work)).await;
             }
             Some(call::Body::Coordinate(ask)) => {
                 let work = async move {
+                    if let Some(coordinate_call::Write::Put(put)) = &ask.write {
+                        panics::inject("forwarded", &put.key);
+                    }
                     let done = put::coordinate(&node, *ask).await;
                     done.map(|reply| answer::Body::Coordinate(Box::new(reply)))
                 };
@@ -319,14 +334,14 @@ impl Daemon {
             Some(call::Body::Scan(ask)) => {
                 let (from, scans) = (link.from, Arc::clone(&self.scans));
                 let moves = Arc::clone(&self.planner.moves);
-                link.later_part(id, patience, part, async move {
+                let work = async move {
                     if let Some(under) = layout_id(&ask.layout_id) {
                         exchange::learn_of(&node, from, under).await;
                     }
                     let _place = if ask.transfer { Some(moves.place_out()?) } else { None };
                     scan::scan_here(&scans, from, ask).await.map(answer::Body::Scan)
-                })
-                .await;
+                };
+                link.later_part(id, patience, part, contain(work)).await;
             }
             Some(call::Body::Layout(shown)) => {
                 let work = async move {
@@ -410,7 +425,7 @@ async fn coordinate(
             let _place = place;
             writes.await
         };
-        node.run(writes).await.unwrap_or_else(|_| Err(errors::stopped_midway()))
+        node.run(contain(writes)).await.unwrap_or_else(|_| Err(errors::stopped_midway()))
     };
     link.later_part(id, patience, part, work).await;
 }

@@ -1,6 +1,8 @@
 //! Errors that the listener reports itself, outside any request handler.
 
 use crate::errors::{self, Failure};
+use crate::panics;
+use futures_util::FutureExt;
 use proto::v1::{ErrorCode, ErrorDetail, Outcome};
 use std::time::Duration;
 
@@ -23,6 +25,22 @@ pub fn is_upload_timeout(failure: &ErrorDetail) -> bool {
 pub fn timed_out(limit: Duration) -> Failure {
     let why = format!("receiving and processing it took longer than {limit:?}");
     with_unknown_outcome(ErrorCode::QuorumUnmet, "the request timed out", why)
+}
+
+/// The handler panicked at an unknown point of its work.
+pub fn panicked() -> Failure {
+    let why = "this is a bug in kvd; the node's log has the details".into();
+    let mut failure =
+        with_unknown_outcome(ErrorCode::Internal, "the request hit an internal error", why);
+    failure.advice = "report the bug, and read the key to see whether a write was applied".into();
+    failure
+}
+
+/// Runs the work of a request, and turns a panic in it into [`panicked`].
+pub fn contain<T>(
+    work: impl Future<Output = Result<T, Failure>>,
+) -> impl Future<Output = Result<T, Failure>> {
+    panics::contain(Box::pin(work)).map(|outcome| outcome.unwrap_or_else(|_| Err(panicked())))
 }
 
 /// A web page on another origin sent the request. Browsers do not always name that origin.

@@ -4,8 +4,8 @@ use super::browser::BrowserPolicy;
 use super::failures;
 use super::protocol::Protocol;
 use super::timeout::grpc_timeout;
-use crate::clock;
 use crate::errors::{self, Failure};
+use crate::{clock, panics};
 use bytes::Bytes;
 use http::header::CONTENT_LENGTH;
 use http::{Method, Request, Response};
@@ -90,9 +90,9 @@ async fn with_time_limit(
         Protocol::Grpc => request,
         Protocol::Http => request.map(|body| Body::new(Upload { body, deadline, limit })),
     };
-    let mut response = pin!(call(handler, request));
+    let mut response = pin!(call(handler, protocol, request));
     if let Ok(response) = timeout_at(deadline.into(), &mut response).await {
-        return Ok(response);
+        return response;
     }
     match protocol {
         Protocol::Grpc => Ok(Status::cancelled("Timeout expired").into_http()),
@@ -100,13 +100,23 @@ async fn with_time_limit(
         // Any other is bounded by its own deadline, and its response is more precise than "unknown".
         Protocol::Http => timeout_at((started + ANSWER_MAX).into(), response)
             .await
-            .map_err(|_| failures::timed_out(ANSWER_MAX)),
+            .unwrap_or_else(|_| Err(failures::timed_out(ANSWER_MAX))),
     }
 }
 
-async fn call(handler: impl Handler, request: Request<Body>) -> Response<Body> {
-    let Ok(response) = handler.oneshot(request).await;
-    response
+async fn call(
+    handler: impl Handler,
+    protocol: Protocol,
+    request: Request<Body>,
+) -> Result<Response<Body>, Failure> {
+    // These calls change the node's membership in place, so a panic in them must abort.
+    let is_fail_stop = protocol.is_from_peer(&request);
+    let response = pin!(handler.oneshot(request));
+    let Ok(response) = match is_fail_stop {
+        true => response.await,
+        false => panics::contain(response).await.map_err(|_| failures::panicked())?,
+    };
+    Ok(response)
 }
 
 /// A request body that fails instead of waiting past its deadline. It needs no timer, because

@@ -4,9 +4,9 @@ use crate::api::daemon::Daemon;
 use crate::clock;
 use crate::cluster::operate::view::cluster_view;
 use crate::dynamo::node::Uid;
-use crate::health;
 use crate::telemetry::Latencies;
 use crate::telemetry::requests::{Kind, Tally};
+use crate::{health, panics};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeLabelSet, NoLabelSet};
@@ -89,6 +89,8 @@ impl Metrics {
             "Client requests refused before they were read, since the node was overloaded or drained",
             stats.refused.get(),
         )?;
+        let help = "Panics in request handling that did not stop the node";
+        page.counter("kvd_request_panics", help, panics::contained())?;
         let under_way = f64::from(node.intake.under_way());
         page.gauge("kvd_requests_under_way", "Client requests being worked on", under_way)?;
         let ready = f64::from(u8::from(health::serves(node).is_ok()));

@@ -27,6 +27,7 @@ use crate::door::trace;
 use crate::dynamo::feature::{Feature, Level};
 use crate::dynamo::node::Uid;
 use crate::errors::{self, Failure};
+use crate::panics;
 use crate::storage::Store;
 use crate::storage::identity::Directory;
 use crate::telemetry::{Events, Stats};
@@ -219,10 +220,10 @@ impl Node {
     }
 
     /// As [`Self::spawn`] where the caller runs: for what a request leaves to be done behind its answer. A
-    /// client's then stays on the threads of clients.
+    /// client's then stays on the threads of clients. A panic ends only the task: see [`panics`].
     pub fn spawn_here(&self, task: impl Future<Output = ()> + Send + 'static) {
         let (stop, task) = (self.stop.clone(), Box::pin(task));
-        let task = async move { stop.run_until_cancelled(task).await };
+        let task = async move { stop.run_until_cancelled(panics::contain(task)).await };
         trace::spawn(&Handle::current(), task);
     }
 }

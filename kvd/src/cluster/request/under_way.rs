@@ -287,6 +287,7 @@ impl Put {
         }
         let node = Arc::clone(&self.node);
         node.spawn_here(async move {
+            crate::panics::inject("background", self.checked.key.bytes());
             let deadline = self.checked.deadline.into();
             while let Ok(Some((from, outcome))) =
                 tokio::time::timeout_at(deadline, self.under_way.next()).await

@@ -138,6 +138,7 @@ impl Inner {
 
     /// Hands a job to the writer.
     pub(super) fn submit(&self, job: Job, bytes: usize) {
+        let _fail_stop = crate::panics::fail_stop();
         if let Err(error) = self.working() {
             return job.refuse(error);
         }
@@ -188,6 +189,7 @@ impl Inner {
 
     /// The same as the database has it: of a large record its place.
     pub(super) fn stored(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, DatabaseError> {
+        let _fail_stop = crate::panics::fail_stop();
         // The database second: what leaves the recent layer in between is in it by then.
         let recent = read(&self.recent).record(space, key).cloned();
         match recent {
@@ -202,6 +204,7 @@ impl Inner {
         key: &Key,
         open: impl FnOnce(&[u8], Bytes) -> Result<T, record::BadRecord>,
     ) -> Result<Option<T>, StoreError> {
+        let _fail_stop = crate::panics::fail_stop();
         let stored_key = record::stored_key(key);
         let found = self.record(&stored_key).map_err(|error| self.stop(&error))?;
         found.map(|bytes| self.opened(&stored_key, bytes, open)).transpose()

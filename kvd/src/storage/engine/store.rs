@@ -98,6 +98,7 @@ impl Store {
         now_ms: u64,
         fresh_actor: Actor,
     ) -> (Answer<Prepared>, Answer<()>) {
+        crate::panics::inject("storage", key.bytes());
         let bytes = intent.record.value.as_ref().map_or(0, |value| value.stored().len());
         let (prepared, when_prepared) = oneshot::channel();
         let (synced, when_synced) = oneshot::channel();

@@ -265,10 +265,10 @@ impl Attempt<'_> {
                 let known = (&*cluster, &known);
                 ask(&of, known, on, &key, (what, &promises), until).await
             };
-            let asked = node.run(asked);
+            let asked = node.run(crate::panics::contain(Box::pin(asked)));
             async move {
-                let lost = |_| Err(CallError::Lost("stopped".into()));
-                (on, asked.await.unwrap_or_else(lost))
+                let lost = || Err(CallError::Lost("stopped".into()));
+                (on, asked.await.ok().and_then(Result::ok).unwrap_or_else(lost))
             }
         };
         let first = if all || is_take { whom.len() } else { self.asked_first(&whom) };
