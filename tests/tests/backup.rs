@@ -1,9 +1,12 @@
 //! Backups of real clusters, and what comes back from them.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+use proto::v1::GetRequest;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::process::Output;
+use std::time::{SystemTime, UNIX_EPOCH};
 use tests::process::{Cluster, ok, run, text};
 use tests::topology::{exits, json};
 
@@ -32,6 +35,68 @@ fn files(backup: &Path) -> Vec<PathBuf> {
     files.retain(|path| path.extension().is_some_and(|it| it == "zst"));
     files.sort();
     files
+}
+
+const HOUR_MS: u64 = 3_600_000;
+
+/// A rewritten value expires later than the original by the latency of one request.
+const DRIFT_MS: u64 = 30_000;
+
+fn now_ms() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as u64
+}
+
+/// Runs a kvctl command whose arguments contain no spaces.
+fn kvctl(cluster: &Cluster, line: &str) -> Output {
+    run(cluster.kvctl(&line.split(' ').collect::<Vec<_>>()))
+}
+
+/// Runs such a command, which must succeed, and returns its standard output.
+#[track_caller]
+fn succeeds(cluster: &Cluster, line: &str) -> String {
+    let output = kvctl(cluster, line);
+    exits(&output, 0);
+    text(&output.stdout)
+}
+
+fn load(cluster: &Cluster, options: &str, rows: &str) -> Output {
+    let args: Vec<&str> = ["load", "-"].into_iter().chain(options.split(' ')).collect();
+    run(cluster.kvctl(&args).stdin(rows.as_bytes()))
+}
+
+#[track_caller]
+fn assert_contains(output: &[u8], expected: &str) {
+    assert!(text(output).contains(expected), "{expected:?} is not in {}", text(output));
+}
+
+/// The values of a key with their expiry times (0: never), sorted.
+fn stored(cluster: &Cluster, keyspace: &str, key: &str) -> Vec<(String, u64)> {
+    let (keyspace, key) = (keyspace.to_owned(), key.to_owned().into());
+    let get = GetRequest { keyspace, key, timeout_ms: 30_000, ..GetRequest::default() };
+    let client = cluster.client(0);
+    let reply = cluster.block_on(async { client.kv().get(get).await }).unwrap().into_inner();
+    let mut values: Vec<_> =
+        reply.siblings.iter().map(|it| (text(&it.value), it.expires_at_ms)).collect();
+    values.sort();
+    values
+}
+
+#[track_caller]
+fn assert_stored(
+    cluster: &Cluster,
+    keyspace: &str,
+    key: &str,
+    expected: &[(impl AsRef<str>, u64)],
+) {
+    let found = stored(cluster, keyspace, key);
+    let expected: Vec<_> = expected.iter().map(|(value, at_ms)| (value.as_ref(), *at_ms)).collect();
+    let same = |(found, expected): (&(String, u64), &(&str, u64))| {
+        found.0 == expected.0 && found.1.abs_diff(expected.1) < DRIFT_MS
+    };
+    assert!(
+        found.len() == expected.len() && found.iter().zip(&expected).all(same),
+        "{key} in {keyspace}: found {found:?}, expected {expected:?}"
+    );
 }
 
 #[test]
@@ -151,4 +216,78 @@ fn a_backup_that_may_lack_something_says_so() {
     cluster.nodes[2].start();
     cluster.wait_until_up(0, &["n1", "n2", "n3"]);
     ok(cluster.kvctl(&["backup", "create", at]));
+}
+
+#[test]
+fn restore_and_load_preserve_the_expiry_of_each_value() {
+    let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
+    let at = dir.path().display();
+    for keyspace in ["source", "loaded"] {
+        succeeds(&cluster, &format!("keyspaces create {keyspace} --n 1 --ttl 1h"));
+    }
+    for put in ["permanent v --ttl 0", "default v", "mixed a --ttl 0", "mixed b --ttl 2h"] {
+        succeeds(&cluster, &format!("-k source put {put} --blind"));
+    }
+    let keys = ["permanent", "default", "mixed"];
+    let before = keys.map(|key| stored(&cluster, "source", key));
+    let assert_preserved = |keyspace: &str| {
+        for (key, values) in keys.iter().zip(&before) {
+            assert_stored(&cluster, keyspace, key, values);
+        }
+    };
+    let dump = succeeds(&cluster, "-k source dump");
+    exits(&load(&cluster, "-k loaded", &dump), 0);
+    assert_preserved("loaded");
+    backup(&cluster, dir.path(), &["-k", "source"]);
+    succeeds(&cluster, &format!("backup restore {at} -k source --into restored --yes"));
+    assert_preserved("restored");
+
+    // Only the expiry differs from the backup.
+    succeeds(&cluster, "-k source touch permanent --ttl 5m");
+    succeeds(&cluster, "-k source touch default --ttl 0");
+    succeeds(&cluster, &format!("backup restore {at} --yes"));
+    assert_preserved("source");
+}
+
+#[test]
+fn an_expired_sibling_is_not_revived_by_a_live_one() {
+    let cluster = Cluster::start(1);
+    let rows = r#"{"key":"k","value":"expired","context":"kvc1.AA","expires_at_ms":1000}
+                  {"key":"k","value":"live","context":"kvc1.AA"}
+                  {"key":"gone","value":"expired","expires_at_ms":1000}"#;
+    let loaded = load(&cluster, "-k default", rows);
+    exits(&loaded, 0);
+    assert_stored(&cluster, "default", "k", &[("live", 0)]);
+    assert_eq!(stored(&cluster, "default", "gone"), []);
+    assert_contains(&loaded.stderr, "1 skipped (1 expired)");
+}
+
+#[test]
+fn a_value_beyond_the_maximum_ttl_is_rejected_or_capped_on_request() {
+    let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
+    for put in ["permanent v", "long v --ttl 9h", "short v --ttl 10m"] {
+        succeeds(&cluster, &format!("put {put}"));
+    }
+    let dump = succeeds(&cluster, "dump");
+    backup(&cluster, dir.path(), &[]);
+    let restore =
+        format!("backup restore {} -k default --into restored --yes", dir.path().display());
+    for keyspace in ["loaded", "restored"] {
+        succeeds(&cluster, &format!("keyspaces create {keyspace} --n 1 --ttl-max 1h"));
+        let copy = |flag: &str| match keyspace {
+            "loaded" => load(&cluster, &format!("-k loaded{flag}"), &dump),
+            _ => kvctl(&cluster, &format!("{restore}{flag}")),
+        };
+        let rejected = copy("");
+        exits(&rejected, 12);
+        assert_contains(&rejected.stdout, "the value never expires, and the maximum TTL is 1h");
+        assert_eq!(held(&cluster, keyspace).len(), 1);
+        let capped = copy(" --cap-ttl");
+        exits(&capped, 0);
+        assert_contains(&capped.stderr, "2 capped to the maximum TTL");
+        for key in ["permanent", "long"] {
+            assert_stored(&cluster, keyspace, key, &[("v", now_ms() + HOUR_MS)]);
+        }
+        assert_stored(&cluster, keyspace, "short", &stored(&cluster, "default", "short"));
+    }
 }

@@ -51,6 +51,9 @@ Examples:
         /// What to do where the key has values already
         #[arg(long, value_enum, value_name = "WHAT", default_value_t = OnConflict::Replace)]
         on_conflict: OnConflict,
+        /// Shorten an expiry that exceeds the keyspace's --ttl-max instead of rejecting the key
+        #[arg(long)]
+        cap_ttl: bool,
         #[command(flatten)]
         quorum: WriteQuorum,
     },

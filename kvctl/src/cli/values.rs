@@ -330,6 +330,9 @@ pub(crate) struct Load {
     /// What to do where the key has values already
     #[arg(long, value_enum, value_name = "WHAT", default_value_t = OnConflict::Replace)]
     pub on_conflict: OnConflict,
+    /// Shorten an expiry that exceeds the keyspace's --ttl-max instead of rejecting the key
+    #[arg(long)]
+    pub cap_ttl: bool,
     #[command(flatten)]
     pub quorum: WriteQuorum,
 }

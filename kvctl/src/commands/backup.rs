@@ -9,6 +9,7 @@ mod restore;
 mod verify;
 
 use crate::cli::Backup;
+use crate::commands::load::How;
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
@@ -80,8 +81,9 @@ pub(crate) async fn run(
         Backup::Create { dir, full } => create::run(settings, connection, &dir, full).await,
         Backup::List { dir } => list(settings, &dir),
         Backup::Verify(which) => verify::run(settings, which).await,
-        Backup::Restore { which, into, on_conflict, quorum } => {
-            restore::run(settings, connection, which, into, (on_conflict, quorum)).await
+        Backup::Restore { which, into, on_conflict, cap_ttl, quorum } => {
+            let how = How { parallel: restore::PARALLEL, on_conflict, cap_ttl, quorum };
+            restore::run(settings, connection, which, into, how).await
         }
     }
 }

@@ -1,10 +1,12 @@
 //! `load`: stores many values, from JSON, a table or the files below a directory.
 
+mod expiry;
 mod item;
 mod json;
 mod puts;
 mod source;
 mod table;
+mod target;
 mod together;
 
 use crate::cli::{Load, OnConflict, WriteQuorum};
@@ -17,7 +19,6 @@ use crate::confirm::if_protected;
 use crate::connection::Connection;
 use crate::error::{Explained, Failure};
 use crate::exit::Exit;
-use crate::time::now_ms;
 use crate::value::check_size;
 use crate::{key, output, value};
 use bytes::Bytes;
@@ -30,10 +31,12 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
+use target::Target;
 use together::Together;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
-pub(super) use item::{Item, Place, Values};
+pub(super) use expiry::Expiry;
+pub(super) use item::{Item, Place, Value, Values};
 pub(super) use source::{Items, Source};
 
 /// Bytes of values in memory at a time; when they are used up, reading waits.
@@ -75,6 +78,8 @@ struct Loaded {
     key: Bytes,
     place: Place,
     source_bytes: u64,
+    /// Whether `--cap-ttl` shortened an expiry.
+    is_capped: bool,
     outcome: Result<Done, Failure>,
 }
 
@@ -85,14 +90,16 @@ enum Done {
     /// It did before.
     Unchanged(u64),
     Skipped,
+    /// All of its values in the source have expired.
+    Expired,
 }
 
 struct Loader<'a> {
     settings: &'a Settings,
     connection: &'a Connection,
     how: &'a How,
-    /// Not known if the cluster cannot be asked: then every value is put.
-    proof: Option<Proof>,
+    target: &'a Target,
+    proof: Proof,
     together: Together,
     alone: Semaphore,
 }
@@ -118,6 +125,7 @@ pub(crate) async fn run(
     let how = How {
         parallel: args.parallel.into(),
         on_conflict: args.on_conflict,
+        cap_ttl: args.cap_ttl,
         quorum: args.quorum.clone(),
     };
     store(settings, connection, &how, source).await
@@ -128,6 +136,8 @@ pub(super) struct How {
     /// Keys under way at a time.
     pub parallel: usize,
     pub on_conflict: OnConflict,
+    /// Shorten an expiry beyond the keyspace's maximum TTL instead of rejecting the key.
+    pub cap_ttl: bool,
     pub quorum: WriteQuorum,
 }
 
@@ -138,25 +148,18 @@ pub(super) async fn store(
     how: &How,
     Source { items, total }: Source,
 ) -> Result<Exit, Failure> {
-    let proof = proof(settings, connection, how.quorum.w).await;
-    let r = proof.as_ref().map(|proof| proof.r);
+    let target = &Target::fetch(connection, &settings.keyspace).await?;
+    let w = how.quorum.w.unwrap_or(target.keyspace.w);
+    let r = w.max(target.keyspace.r).min(target.keyspace.n);
     let (together, asked) = Together::new();
     let alone = Semaphore::new(ALONE_MAX);
-    let loader = Loader { settings, connection, how, proof, together, alone };
+    let loader =
+        Loader { settings, connection, how, target, proof: Proof { r, w }, together, alone };
     let progress = Progress::new(settings, "load", total);
     tokio::select! {
         exit = loader.drain(read_ahead(items), progress) => exit,
-        () = asked.send(settings, connection, r) => unreachable!("the loader may still ask"),
+        () = asked.send(settings, connection, target, r) => unreachable!("the loader may still ask"),
     }
-}
-
-/// By the W that is asked for, or else the keyspace's.
-async fn proof(settings: &Settings, connection: &Connection, w: Option<u32>) -> Option<Proof> {
-    let view = connection.view().await.ok()?;
-    let mut keyspaces = view.keyspaces.into_iter().filter_map(|view| view.keyspace);
-    let keyspace = keyspaces.find(|keyspace| keyspace.name == settings.keyspace)?;
-    let w = w.unwrap_or(keyspace.w);
-    Some(Proof { r: w.max(keyspace.r).min(keyspace.n), w })
 }
 
 /// Reads a source on a thread of its own, as far ahead as there is memory.
@@ -248,6 +251,12 @@ impl Loader<'_> {
         if skipped > 0 {
             text += &format!(", {skipped} skipped");
         }
+        if score.expired > 0 {
+            text += &format!(" ({} expired)", score.expired);
+        }
+        if score.capped > 0 {
+            text += &format!(", {} capped to the maximum TTL", score.capped);
+        }
         output::note(self.settings, &text);
         let done = keys + skipped;
         match stopped {
@@ -261,33 +270,35 @@ impl Loader<'_> {
     }
 
     async fn load(&self, (item, _room): Loading) -> Loaded {
-        let Item { key, values, is_all, context, ends_ms, place, source_bytes } = item;
-        let ttl_ms = ends_ms.map(|ends_ms| ends_ms.saturating_sub(now_ms()));
-        let outcome = match ttl_ms {
-            // It must not come back to life.
-            Some(0) => Ok(Done::Skipped),
-            ttl_ms => self.store(&key, values, is_all, context.as_ref(), ttl_ms).await,
+        let Item { key, values, is_all, context, place, source_bytes } = item;
+        let mut is_capped = false;
+        let outcome = async {
+            let mut values = match values {
+                Values::Here(values) => values,
+                Values::File(file) => vec![read_file(&file).await?.into()],
+                Values::Bad(failure) => return Err(failure),
+            };
+            is_capped = self.target.admit(&mut values, self.how.cap_ttl)?;
+            if values.is_empty() {
+                return Ok(Done::Expired);
+            }
+            values.sort();
+            self.store(&key, &values, is_all, context.as_ref()).await
         };
-        Loaded { key, place, source_bytes, outcome }
+        let outcome = outcome.await;
+        Loaded { key, place, source_bytes, is_capped, outcome }
     }
 
     /// Makes a key hold these values, and no others if these are all.
     async fn store(
         &self,
         key: &Bytes,
-        values: Values,
+        values: &[Value],
         is_all: bool,
         context: Option<&Bytes>,
-        ttl_ms: Option<u64>,
     ) -> Result<Done, Failure> {
-        let mut values = match values {
-            Values::Here(values) => values,
-            Values::File(file) => vec![read_file(&file).await?],
-            Values::Bad(failure) => return Err(failure),
-        };
-        values.sort();
-        let bytes = values.iter().map(|value| value.len() as u64).sum();
-        let wanted = Wanted { key, values: &values, is_all, context };
+        let bytes = values.iter().map(|value| value.bytes.len() as u64).sum();
+        let wanted = Wanted { key, values, is_all, context, now_ms: self.target.now_ms() };
         let replaces = self.how.on_conflict == OnConflict::Replace;
         for round in 0..ROUNDS {
             let (found, proven) = self.look(key).await?;
@@ -302,7 +313,7 @@ impl Loader<'_> {
             };
             let mut siblings = 0;
             for put in puts {
-                siblings = self.put(key, put, ttl_ms).await?;
+                siblings = self.put(key, put).await?;
             }
             // More than were put: somebody else wrote it since it was looked at.
             if !replaces || siblings <= values.len() {
@@ -316,12 +327,11 @@ impl Loader<'_> {
 
     /// What a key holds, and whether it is on as many replicas as a put of it would be.
     async fn look(&self, key: &Bytes) -> Result<(GetReply, bool), Failure> {
-        if let Some(Proof { w, .. }) = self.proof
-            && let Some(outcome) = self.together.get(key).await
+        if let Some(outcome) = self.together.get(key).await
             && let Some(get_outcome::Outcome::Found(reply)) = outcome.outcome
         {
             reply.siblings.iter().try_for_each(|sibling| value::verify(key, sibling))?;
-            return Ok((reply, outcome.held_by >= w));
+            return Ok((reply, outcome.held_by >= self.proof.w));
         }
         // Boxed, as the put below: few keys need it, and all would be as large.
         Box::pin(self.look_alone(key)).await
@@ -329,30 +339,29 @@ impl Loader<'_> {
 
     async fn look_alone(&self, key: &Bytes) -> Result<(GetReply, bool), Failure> {
         let _place = self.alone.acquire().await;
-        if let Some(Proof { r, w }) = self.proof {
-            match fetch(self.settings, self.connection, key, Some(r), true).await {
-                Ok(reply) => {
-                    // A fallback that answers holds nothing for certain.
-                    let answers = reply.replicas.iter().map(|replica| replica.verdict());
-                    let holding = answers.filter(|verdict| *verdict == Verdict::Match).count();
-                    return Ok((reply, holding >= w as usize));
-                }
-                Err(failure) if failure.code() == "QUORUM_UNMET" => {}
-                Err(failure) => return Err(failure),
+        let Proof { r, w } = self.proof;
+        match fetch(self.settings, self.connection, key, Some(r), true).await {
+            Ok(reply) => {
+                // A fallback that answers holds nothing for certain.
+                let answers = reply.replicas.iter().map(|replica| replica.verdict());
+                let holding = answers.filter(|verdict| *verdict == Verdict::Match).count();
+                return Ok((reply, holding >= w as usize));
             }
+            Err(failure) if failure.code() == "QUORUM_UNMET" => {}
+            Err(failure) => return Err(failure),
         }
         Ok((current(self.settings, self.connection, key).await?.reply, false))
     }
 
     /// Gives how many values the key has then.
-    async fn put(&self, key: &Bytes, put: Put, ttl_ms: Option<u64>) -> Result<usize, Failure> {
-        let Put { value, context, instead, request_id } = put;
+    async fn put(&self, key: &Bytes, put: Put) -> Result<usize, Failure> {
+        let Put { value, expiry, context, instead, request_id } = put;
         let put = |context: Bytes| async {
             let (settings, quorum) = (self.settings, &self.how.quorum);
             let (value, request_id) = (value.clone(), request_id.clone());
             let what = (value.clone(), context.clone(), request_id.clone());
-            let together = together::request(settings, key, what, ttl_ms, quorum);
-            match self.together.put(together).await {
+            let together = together::request(settings, key, what, quorum);
+            match self.together.put(together, expiry).await {
                 Some(put_outcome::Outcome::Stored(reply)) => return Ok(reply),
                 Some(put_outcome::Outcome::Failed(detail)) => {
                     let status = proto::error::status(&detail);
@@ -361,7 +370,7 @@ impl Loader<'_> {
                 None => {}
             }
             let _place = self.alone.acquire().await;
-            let write = Writing::new(key, (value, context), ttl_ms)?;
+            let write = Writing::new(key, (value, context), self.target.ttl_ms(expiry))?;
             let write = Writing { request_id, ..write };
             Box::pin(send(settings, self.connection, write, quorum)).await
         };
@@ -389,6 +398,10 @@ fn replaced_none(key: &[u8]) -> Failure {
 #[derive(Default)]
 struct Score {
     tally: Tally,
+    /// Skipped keys whose values had all expired.
+    expired: u64,
+    /// Keys that were written with a shortened expiry.
+    capped: u64,
     exits: Vec<Exit>,
     /// Keys that failed one after the other because no node was reachable.
     unreachable: usize,
@@ -400,10 +413,15 @@ impl Score {
         self.tally.source_bytes += loaded.source_bytes;
         match &loaded.outcome {
             Ok(Done::Skipped) => self.tally.skipped += 1,
+            Ok(Done::Expired) => {
+                self.tally.skipped += 1;
+                self.expired += 1;
+            }
             Ok(Done::Stored(bytes) | Done::Unchanged(bytes)) => {
                 self.tally.keys += 1;
                 self.tally.bytes += bytes;
                 self.tally.unchanged += u64::from(matches!(loaded.outcome, Ok(Done::Unchanged(_))));
+                self.capped += u64::from(loaded.is_capped);
                 self.unreachable = 0;
             }
             Err(failure) => {

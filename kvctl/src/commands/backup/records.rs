@@ -2,7 +2,7 @@
 //! was deleted since the file before.
 
 use super::manifest::{Part, Stored};
-use crate::commands::load::{Item, Place, Values};
+use crate::commands::load::{Expiry, Item, Place, Value, Values};
 use crate::context;
 use crate::error::Failure;
 use crate::exit::Exit;
@@ -274,15 +274,11 @@ impl Iterator for Items {
     type Item = Result<Item, Failure>;
 
     fn next(&mut self) -> Option<Self::Item> {
+        let value = |(bytes, at_ms)| Value { bytes, expiry: Expiry::from_timestamp(at_ms) };
         let item = |(key, path): (Key, PathBuf)| Item {
             source_bytes: key.values.iter().map(|value| value.len() as u64).sum(),
-            // The key is there as long as one of its values.
-            ends_ms: match key.expiries.contains(&0) {
-                true => None,
-                false => key.expiries.into_iter().max(),
-            },
             key: key.key,
-            values: Values::Here(key.values),
+            values: Values::Here(key.values.into_iter().zip(key.expiries).map(value).collect()),
             is_all: true,
             context: Some(key.context),
             place: Place::File(path),
@@ -329,18 +325,19 @@ mod tests {
             let other = Part { files: files[..1].to_vec(), ..Part::default() };
             let mut found = Vec::new();
             for item in Items::new(folder.path().to_owned(), vec![part, other]) {
-                let Item { key, values: Values::Here(values), ends_ms, .. } = item.unwrap() else {
+                let Item { key, values: Values::Here(values), .. } = item.unwrap() else {
                     panic!("a value that is not here");
                 };
-                found.push((key[0], values.iter().map(|it| it.to_vec()).collect::<Vec<_>>(), ends_ms));
+                found.push((key[0], values));
             }
             let mut wanted = Vec::new();
             for state in [&before, &states[0]] {
                 for (key, values) in state {
-                    let ends = values.iter().map(|(_, at_ms)| *at_ms);
-                    let ends_ms = ends.clone().all(|at_ms| at_ms > 0).then(|| ends.max().unwrap());
-                    let values: Vec<Vec<u8>> = values.iter().map(|(it, _)| it.clone()).collect();
-                    wanted.push((*key, values, ends_ms));
+                    let value = |(bytes, at_ms): &(Vec<u8>, u64)| Value {
+                        bytes: bytes.clone().into(),
+                        expiry: Expiry::from_timestamp(*at_ms),
+                    };
+                    wanted.push((*key, values.iter().map(value).collect::<Vec<_>>()));
                 }
             }
             found.sort();

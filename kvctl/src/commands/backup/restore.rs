@@ -4,7 +4,7 @@ use super::folder::{self, Found};
 use super::manifest::Kept;
 use super::records::{Items, damaged};
 use super::verify;
-use crate::cli::{OnConflict, Which, WriteQuorum};
+use crate::cli::{OnConflict, Which};
 use crate::commands::keyspaces;
 use crate::commands::load::{self, How, Source};
 use crate::config::Settings;
@@ -19,7 +19,7 @@ use proto::v1::Keyspace;
 use std::time::Duration;
 
 /// Keys under way at a time.
-const PARALLEL: usize = 1024;
+pub(super) const PARALLEL: usize = 1024;
 
 /// A keyspace to be restored.
 struct Restored {
@@ -34,7 +34,7 @@ pub(super) async fn run(
     connection: &Connection,
     which: Which,
     into: Option<String>,
-    (on_conflict, quorum): (OnConflict, WriteQuorum),
+    how: How,
 ) -> Result<Exit, Failure> {
     if into.is_some() && !settings.keyspace_typed {
         return Err(Failure::usage("--into takes what is in one keyspace")
@@ -62,12 +62,11 @@ pub(super) async fn run(
     }
     let question = Question {
         what: format!("restoring backup {}", found.id),
-        details: details(&found, &restored, on_conflict, &view.name),
+        details: details(&found, &restored, how.on_conflict, &view.name),
         ask: "Restore it?".to_owned(),
     };
     confirm(settings, question).await?;
 
-    let how = How { parallel: PARALLEL, on_conflict, quorum };
     let mut exits = Vec::new();
     for Restored { kept, into, made } in restored {
         if let Some(keyspace) = made {

@@ -1,5 +1,6 @@
 //! What `load` takes from its source: a key, its values, and where they stand.
 
+use super::expiry::Expiry;
 use crate::commands::tree::TreeFile;
 use crate::error::Failure;
 use crate::value::SENDABLE_BYTES_MAX;
@@ -18,8 +19,6 @@ pub(in crate::commands) struct Item {
     pub is_all: bool,
     /// What had been seen when the values were dumped.
     pub context: Option<Bytes>,
-    /// When its last value expires, Unix milliseconds, if each does.
-    pub ends_ms: Option<u64>,
     /// Where it stands, for the report of a failure.
     pub place: Place,
     pub source_bytes: u64,
@@ -27,9 +26,22 @@ pub(in crate::commands) struct Item {
 
 #[derive(Debug)]
 pub(in crate::commands) enum Values {
-    Here(Vec<Bytes>),
+    Here(Vec<Value>),
     File(TreeFile),
     Bad(Failure),
+}
+
+/// One value of a key. Siblings expire independently of each other.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::commands) struct Value {
+    pub bytes: Bytes,
+    pub expiry: Expiry,
+}
+
+impl From<Bytes> for Value {
+    fn from(bytes: Bytes) -> Self {
+        Self { bytes, expiry: Expiry::Default }
+    }
 }
 
 #[derive(Clone, Debug)]

@@ -1,8 +1,10 @@
 //! Which puts make a key hold what a source says of it. No I/O: what the key holds is an argument.
 
+use super::expiry::Expiry;
+use super::item::Value;
 use crate::cli::OnConflict;
 use bytes::Bytes;
-use proto::v1::GetReply;
+use proto::v1::{GetReply, Sibling};
 use sha2::{Digest, Sha256};
 
 /// What is to be done with a key.
@@ -20,6 +22,7 @@ pub(super) enum Todo {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Put {
     pub value: Bytes,
+    pub expiry: Expiry,
     pub context: Bytes,
     /// Taken for the context if beside what the key holds there is no room for the value.
     pub instead: Option<Bytes>,
@@ -32,24 +35,45 @@ pub(super) struct Put {
 /// nodes have added to can be.
 pub(super) struct Wanted<'a> {
     pub key: &'a [u8],
-    pub values: &'a [Bytes],
+    pub values: &'a [Value],
     /// Whether it is to have no others.
     pub is_all: bool,
     /// What had been seen of the key when the values were dumped.
     pub context: Option<&'a Bytes>,
+    /// The cluster's time, in Unix milliseconds.
+    pub now_ms: u64,
 }
 
 /// Compares what a key holds with what it is to hold. `proven` says that what it holds is on as many
 /// replicas as a put would bring it to.
 pub(super) fn todo(how: OnConflict, found: &GetReply, proven: bool, wanted: &Wanted<'_>) -> Todo {
-    let there = &found.siblings;
+    let stored_expiry = |sibling: &Sibling| Expiry::from_timestamp(sibling.expires_at_ms);
+    // Sorted like the wanted values, so that equal values pair up by expiry.
+    let mut there: Vec<&Sibling> = found.siblings.iter().collect();
+    there.sort_by_key(|sibling| stored_expiry(sibling));
     // A load that was cut off has left some of the values, and no others.
-    let others = there.iter().any(|sibling| !wanted.values.contains(&sibling.value));
+    let others = there.iter().any(|it| wanted.values.iter().all(|value| value.bytes != it.value));
     let held = |at: usize| {
-        let mut equal = there.iter().filter(|sibling| sibling.value == wanted.values[at]);
-        equal.nth(wanted.equal_before(at))
+        let mut equal = there.iter().filter(|sibling| sibling.value == wanted.values[at].bytes);
+        equal.nth(wanted.equal_before(at)).copied()
     };
-    let same = there.len() == wanted.values.len() && (0..there.len()).all(|at| held(at).is_some());
+    let keeps = match how {
+        OnConflict::Replace => false,
+        // What was changed in a dump is no sibling of what was dumped.
+        OnConflict::Sibling => wanted.context != Some(&found.context),
+        OnConflict::Skip => true,
+    };
+    let needs_new_expiry = |at: usize, stored: &Sibling| {
+        let (expiry, stored) = (wanted.values[at].expiry, stored_expiry(stored));
+        match how {
+            OnConflict::Skip => false,
+            // As two siblings, the value would last until the later expiry.
+            _ if keeps => expiry.outlives(stored, wanted.now_ms),
+            _ => !expiry.matches(stored),
+        }
+    };
+    let is_current = |at: usize| held(at).is_some_and(|stored| !needs_new_expiry(at, stored));
+    let same = there.len() == wanted.values.len() && (0..there.len()).all(is_current);
     if how == OnConflict::Skip && (others || same && proven) {
         return Todo::Skip;
     }
@@ -57,24 +81,26 @@ pub(super) fn todo(how: OnConflict, found: &GetReply, proven: bool, wanted: &Wan
         return Todo::Nothing;
     }
     let put = |at: usize, context: &Bytes, seen: &Bytes| Put {
-        value: wanted.values[at].clone(),
+        value: wanted.values[at].bytes.clone(),
+        expiry: wanted.values[at].expiry,
         context: context.clone(),
         instead: None,
         request_id: wanted.name(at, seen),
     };
     let blind = Bytes::new();
-    let keeps = match how {
-        OnConflict::Replace => false,
-        // What was changed in a dump is no sibling of what was dumped.
-        OnConflict::Sibling => wanted.context != Some(&found.context),
-        OnConflict::Skip => true,
-    };
     if (keeps || !wanted.is_all) && !there.is_empty() {
         let puts = (0..wanted.values.len()).filter_map(|at| match held(at) {
+            // The key may still store an expired copy from an earlier load. With the same request
+            // id, this put would be taken for a retry of that one.
+            None if matches!(wanted.values[at].expiry, Expiry::After(_)) => {
+                Some(put(at, &blind, &found.context))
+            }
             None => Some(put(at, &blind, &blind)),
-            // In its own place.
-            Some(it) if !proven && !it.context.is_empty() => {
-                Some(put(at, &it.context, &it.context))
+            Some(it) if it.context.is_empty() => None,
+            // The sibling's own context replaces only that sibling.
+            Some(it) if needs_new_expiry(at, it) => Some(put(at, &it.context, &it.context)),
+            Some(it) if !proven => {
+                Some(Put { expiry: stored_expiry(it), ..put(at, &it.context, &it.context) })
             }
             Some(_) => None,
         });
@@ -94,17 +120,21 @@ pub(super) fn todo(how: OnConflict, found: &GetReply, proven: bool, wanted: &Wan
 impl Wanted<'_> {
     /// How many of the values before this one are the same.
     fn equal_before(&self, at: usize) -> usize {
-        self.values[..at].iter().rev().take_while(|value| **value == self.values[at]).count()
+        let bytes = &self.values[at].bytes;
+        self.values[..at].iter().rev().take_while(|value| value.bytes == *bytes).count()
     }
 
     /// Names the put of a value by what it does.
     fn name(&self, at: usize, seen: &[u8]) -> Bytes {
         let mut hasher = Sha256::new();
-        for part in [self.key, seen, &self.values[at]] {
+        for part in [self.key, seen, &self.values[at].bytes] {
             hasher.update((part.len() as u64).to_be_bytes());
             hasher.update(part);
         }
         hasher.update((self.equal_before(at) as u64).to_be_bytes());
+        if let Expiry::At(ms) | Expiry::After(ms) = self.values[at].expiry {
+            hasher.update(ms.to_be_bytes());
+        }
         Bytes::copy_from_slice(&hasher.finalize()[..16])
     }
 }
@@ -113,7 +143,6 @@ impl Wanted<'_> {
 mod tests {
     use super::*;
     use proptest::prelude::*;
-    use proto::v1::Sibling;
     use std::collections::BTreeSet;
 
     /// A key as a node keeps it: a context is the set of writes that were seen, a bit each.
@@ -150,7 +179,8 @@ mod tests {
         /// Somebody else's value.
         fn other(&mut self, value: &Bytes, context: Bytes) {
             let request_id = Bytes::copy_from_slice(&self.seen.to_le_bytes());
-            self.put(&Put { value: value.clone(), context, instead: None, request_id });
+            let (value, expiry) = (value.clone(), Expiry::Never);
+            self.put(&Put { value, expiry, context, instead: None, request_id });
         }
 
         fn values(&self) -> Vec<&Bytes> {
@@ -160,12 +190,19 @@ mod tests {
         }
 
         fn todo(&self, how: OnConflict, values: &[Bytes]) -> Vec<Put> {
-            let wanted = Wanted { key: b"k", values, is_all: true, context: None };
-            match todo(how, &self.get(), true, &wanted) {
+            match todo(how, &self.get(), true, &wanted(&permanent(values))) {
                 Todo::Put(puts) => puts,
                 _ => Vec::new(),
             }
         }
+    }
+
+    fn permanent(values: &[Bytes]) -> Vec<Value> {
+        values.iter().map(|bytes| Value { bytes: bytes.clone(), expiry: Expiry::Never }).collect()
+    }
+
+    fn wanted(values: &[Value]) -> Wanted<'_> {
+        Wanted { key: b"k", values, is_all: true, context: None, now_ms: 0 }
     }
 
     fn values(count: std::ops::Range<usize>) -> impl Strategy<Value = Vec<Bytes>> {
@@ -258,8 +295,8 @@ mod tests {
         key.other(&old, Bytes::new());
         let context = key.get().context;
         let load = |key: &mut Key, how| {
-            let values = std::slice::from_ref(&new);
-            let wanted = Wanted { key: b"k", values, is_all: true, context: Some(&context) };
+            let values = permanent(std::slice::from_ref(&new));
+            let wanted = Wanted { context: Some(&context), ..wanted(&values) };
             if let Todo::Put(puts) = todo(how, &key.get(), true, &wanted) {
                 puts.iter().for_each(|put| key.put(put));
             }
@@ -275,11 +312,44 @@ mod tests {
     }
 
     #[test]
+    fn the_conflict_policy_decides_the_expiry_of_a_value_that_is_already_stored() {
+        use OnConflict::{Replace, Sibling as Keep, Skip};
+        let (stored, earlier, later) = (50_000, Expiry::At(10_000), Expiry::At(90_000));
+        let (value, context) = (Bytes::from("v"), Bytes::from("c"));
+        let sibling = Sibling {
+            value: value.clone(),
+            context: context.clone(),
+            expires_at_ms: stored,
+            ..Sibling::default()
+        };
+        let found = GetReply { siblings: vec![sibling], context, ..GetReply::default() };
+        for (how, proven, expiry, written) in [
+            (Replace, true, Expiry::At(stored - 100), None),
+            (Replace, true, earlier, Some(earlier)),
+            (Replace, true, Expiry::Never, Some(Expiry::Never)),
+            (Replace, true, Expiry::After(stored), Some(Expiry::After(stored))),
+            (Keep, true, earlier, None),
+            (Keep, true, later, Some(later)),
+            (Keep, false, earlier, Some(Expiry::At(stored))),
+            (Skip, true, later, None),
+            (Skip, false, later, Some(Expiry::At(stored))),
+        ] {
+            let values = [Value { bytes: value.clone(), expiry }];
+            let put = match todo(how, &found, proven, &wanted(&values)) {
+                Todo::Put(puts) => Some(puts[0].expiry),
+                _ => None,
+            };
+            assert_eq!(put, written, "{how:?}, proven: {proven}, {expiry:?}");
+        }
+    }
+
+    #[test]
     fn what_too_few_replicas_are_known_to_hold_is_put_again() {
         let mut key = Key::default();
         let values = [Bytes::from("a")];
         key.todo(OnConflict::Replace, &values).iter().for_each(|put| key.put(put));
-        let wanted = Wanted { key: b"k", values: &values, is_all: true, context: None };
+        let values = permanent(&values);
+        let wanted = wanted(&values);
         let todo = |proven| todo(OnConflict::Replace, &key.get(), proven, &wanted);
         assert_eq!(todo(true), Todo::Nothing);
         assert!(matches!(todo(false), Todo::Put(puts) if puts.len() == 1));

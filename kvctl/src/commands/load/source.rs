@@ -1,6 +1,7 @@
 //! Where `load` takes keys and values from: JSON, a table, or the files below a directory.
 
-use super::item::{Columns, Item, Place, TEXT_BYTES_MAX, Values};
+use super::expiry::Expiry;
+use super::item::{Columns, Item, Place, TEXT_BYTES_MAX, Value, Values};
 use super::json::{Objects, Piece};
 use super::table::{Table, columns_of, declared};
 use crate::cli::Load;
@@ -72,7 +73,7 @@ fn tree_item(prefix: &Bytes, file: TreeFile) -> Item {
         Ok(key) => (key, Values::File(file)),
         Err(failure) => (name.into(), Values::Bad(failure)),
     };
-    Item { key, values, is_all: true, context: None, ends_ms: None, place, source_bytes }
+    Item { key, values, is_all: true, context: None, place, source_bytes }
 }
 
 /// The items of a text, and whether it is as long as its source.
@@ -221,7 +222,6 @@ fn is_sibling(item: &Item, next: &Item) -> bool {
 /// Takes a sibling in. If one is bad all are: the rest alone would replace it.
 fn join(item: &mut Item, next: Item) {
     item.source_bytes += next.source_bytes;
-    item.ends_ms = item.ends_ms.zip(next.ends_ms).map(|(one, other)| one.max(other));
     match (&mut item.values, next.values) {
         (Values::Here(values), Values::Here(more)) => {
             values.extend(more);
@@ -250,22 +250,20 @@ struct Line<'a> {
     expires_at_ms: Option<u64>,
 }
 
-/// A key, what was seen of it, its value, which may be bad, and when that expires.
-type Parsed = (Bytes, Option<Bytes>, Result<Bytes, Failure>, Option<u64>);
+/// A key, its context, and its value, which may be invalid.
+type Parsed = (Bytes, Option<Bytes>, Result<Value, Failure>);
 
 fn item(piece: &Piece, columns: Option<&Columns>) -> Item {
     let parsed = match columns {
         None => of_dump(piece),
         Some(columns) => of_row(piece, columns),
     };
-    let (key, context, value, ends_ms) =
-        parsed.unwrap_or_else(|bad| (NO_KEY, None, Err(bad), None));
+    let (key, context, value) = parsed.unwrap_or_else(|bad| (NO_KEY, None, Err(bad)));
     Item {
         key,
         values: value.map_or_else(Values::Bad, |value| Values::Here(vec![value])),
         is_all: true,
         context,
-        ends_ms,
         place: Place::Line(piece.line),
         source_bytes: piece.text.len() as u64,
     }
@@ -285,9 +283,15 @@ fn of_dump(piece: &Piece) -> Result<Parsed, Failure> {
     match context.map(|text| context::from_text(&text)).transpose() {
         Ok(context) => {
             let context = context.filter(|context| !context.is_empty());
-            Ok((key, context, value, line.expires_at_ms))
+            let expiry = match line.expires_at_ms {
+                Some(at_ms) => Expiry::from_timestamp(at_ms),
+                // A line with a context comes from a dump, which omits the field for such values.
+                None if context.is_some() => Expiry::Never,
+                None => Expiry::Default,
+            };
+            Ok((key, context, value.map(|bytes| Value { bytes, expiry })))
         }
-        Err(failure) => Ok((key, None, Err(failure), None)),
+        Err(failure) => Ok((key, None, Err(failure))),
     }
 }
 
@@ -308,7 +312,7 @@ fn of_row(piece: &Piece, columns: &Columns) -> Result<Parsed, Failure> {
         Some(name) => of(name).map(Bytes::from),
         None => Ok(piece.text.clone().into()),
     };
-    Ok((key, None, value, None))
+    Ok((key, None, value.map(Value::from)))
 }
 
 fn parse<'a, T: Deserialize<'a>>(piece: &'a Piece) -> Result<T, Failure> {
@@ -346,7 +350,8 @@ mod tests {
     fn shown(items: &[Item]) -> Vec<String> {
         let shown = |item: &Item| match &item.values {
             Values::Here(values) => {
-                let values: Vec<String> = values.iter().map(|value| key::show(value)).collect();
+                let values: Vec<String> =
+                    values.iter().map(|value| key::show(&value.bytes)).collect();
                 let more = if item.is_all { "" } else { "…" };
                 format!("{}={}{more}", key::show(&item.key), values.join("+"))
             }

@@ -114,20 +114,12 @@ impl<R: BufRead> Iterator for Table<R> {
                 continue;
             }
             let (key, values) = match self.read(&row) {
-                Ok((key, value)) => (key, Values::Here(vec![value])),
+                Ok((key, value)) => (key, Values::Here(vec![value.into()])),
                 Err(failure) => (Bytes::new(), Values::Bad(failure)),
             };
             let place = Place::Line(row.line);
             let (is_all, source_bytes) = (true, row.length);
-            return Some(Ok(Item {
-                key,
-                values,
-                is_all,
-                context: None,
-                ends_ms: None,
-                place,
-                source_bytes,
-            }));
+            return Some(Ok(Item { key, values, is_all, context: None, place, source_bytes }));
         }
     }
 }
@@ -340,7 +332,7 @@ mod tests {
             let item = item.map_err(|failure| failure.to_string())?;
             match (item.values, item.place) {
                 (Values::Here(values), Place::Line(line)) => {
-                    Ok((string(&item.key), string(&values[0]), line))
+                    Ok((string(&item.key), string(&values[0].bytes), line))
                 }
                 (Values::Bad(failure), _) => Err(failure.to_string()),
                 other => panic!("{other:?}"),

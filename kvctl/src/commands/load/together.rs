@@ -1,6 +1,8 @@
 //! What keys that are loaded side by side ask of the cluster, sent together: many in one call. A node that
 //! takes no batches, or one that fails, leaves each to be asked by itself.
 
+use super::expiry::Expiry;
+use super::target::Target;
 use crate::cli::WriteQuorum;
 use crate::commands::put::strict;
 use crate::config::Settings;
@@ -28,13 +30,13 @@ type Waiting<Q, A> = (Q, oneshot::Sender<A>);
 /// Where what is asked at the same time comes together.
 pub(super) struct Together {
     gets: mpsc::UnboundedSender<Waiting<Bytes, GetOutcome>>,
-    puts: mpsc::UnboundedSender<Waiting<PutRequest, PutOutcome>>,
+    puts: mpsc::UnboundedSender<Waiting<(PutRequest, Expiry), PutOutcome>>,
 }
 
 /// What has been asked, to be sent by [`Asked::send`].
 pub(super) struct Asked {
     gets: mpsc::UnboundedReceiver<Waiting<Bytes, GetOutcome>>,
-    puts: mpsc::UnboundedReceiver<Waiting<PutRequest, PutOutcome>>,
+    puts: mpsc::UnboundedReceiver<Waiting<(PutRequest, Expiry), PutOutcome>>,
 }
 
 impl Together {
@@ -53,26 +55,36 @@ impl Together {
     }
 
     /// What became of a put; `None`: it is to be sent by itself.
-    pub(super) async fn put(&self, put: PutRequest) -> Option<put_outcome::Outcome> {
+    pub(super) async fn put(
+        &self,
+        put: PutRequest,
+        expiry: Expiry,
+    ) -> Option<put_outcome::Outcome> {
         if put.value.len() > VALUE_BYTES_MAX {
             return None;
         }
         let (tell, answer) = oneshot::channel();
-        self.puts.send((put, tell)).ok()?;
+        self.puts.send(((put, expiry), tell)).ok()?;
         answer.await.ok()?.outcome
     }
 }
 
 impl Asked {
     /// Sends all that is asked, as long as somebody may ask. A get waits for `r` replicas.
-    pub(super) async fn send(self, settings: &Settings, connection: &Connection, r: Option<u32>) {
+    pub(super) async fn send(
+        self,
+        settings: &Settings,
+        connection: &Connection,
+        target: &Target,
+        r: u32,
+    ) {
         let gets = gather(self.gets, |keys: Vec<Bytes>| async move {
             let reply = connection
                 .call("get many keys", Kind::Read, |client, budget| {
                     let request = GetManyRequest {
                         keyspace: settings.keyspace.clone(),
                         keys: keys.clone(),
-                        r,
+                        r: Some(r),
                         timeout_ms: server_ms(budget),
                     };
                     async move { client.kv().get_many(timed(request, budget)).await }
@@ -80,10 +92,15 @@ impl Asked {
                 .await;
             reply.map(|reply| reply.outcomes).unwrap_or_default()
         });
-        let puts = gather(self.puts, |puts: Vec<PutRequest>| async move {
+        let puts = gather(self.puts, |puts: Vec<(PutRequest, Expiry)>| async move {
             let reply = connection
                 .call("put many keys", Kind::Write, |client, budget| {
-                    let (puts, timeout_ms) = (puts.clone(), server_ms(budget));
+                    // The TTL is computed per attempt, so that waiting does not extend the expiry.
+                    let put = |(put, expiry): &(PutRequest, Expiry)| PutRequest {
+                        ttl_ms: target.ttl_ms(*expiry),
+                        ..put.clone()
+                    };
+                    let (puts, timeout_ms) = (puts.iter().map(put).collect(), server_ms(budget));
                     let request = PutManyRequest { puts, timeout_ms };
                     async move { client.kv().put_many(timed(request, budget)).await }
                 })
@@ -99,7 +116,6 @@ pub(super) fn request(
     settings: &Settings,
     key: &Bytes,
     (value, context, request_id): (Bytes, Bytes, Bytes),
-    ttl_ms: Option<u64>,
     quorum: &WriteQuorum,
 ) -> PutRequest {
     PutRequest {
@@ -110,7 +126,6 @@ pub(super) fn request(
         request_id,
         w: quorum.w,
         strict: strict(quorum),
-        ttl_ms,
         ..PutRequest::default()
     }
 }

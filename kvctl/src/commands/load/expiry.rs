@@ -1,0 +1,76 @@
+//! When a loaded value expires.
+
+/// Largest difference at which two expiry times count as equal. A put carries a TTL rather than a
+/// timestamp, so the stored expiry is later than the requested one by the latency of the request.
+pub(super) const TOLERANCE_MS: u64 = 2_000;
+
+/// The expiry that a source specifies for a value. Within a variant, earlier expiries sort first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::commands) enum Expiry {
+    /// At this time, in Unix milliseconds.
+    At(u64),
+    /// This many milliseconds after the value is written.
+    After(u64),
+    /// The source does not specify one, so the keyspace's default TTL applies.
+    Default,
+    Never,
+}
+
+impl Expiry {
+    /// Converts an `expires_at_ms` field, in which 0 means no expiry.
+    pub(in crate::commands) fn from_timestamp(at_ms: u64) -> Self {
+        if at_ms == 0 { Self::Never } else { Self::At(at_ms) }
+    }
+
+    /// Converts a TTL, in which 0 means no expiry.
+    pub(super) fn from_ttl(ttl_ms: u64) -> Self {
+        if ttl_ms == 0 { Self::Never } else { Self::After(ttl_ms) }
+    }
+
+    pub(super) fn has_passed(self, now_ms: u64) -> bool {
+        matches!(self, Self::At(at_ms) if at_ms <= now_ms)
+    }
+
+    /// The `ttl_ms` field of a put that is sent at `now_ms`.
+    pub(super) fn ttl_ms(self, now_ms: u64) -> Option<u64> {
+        match self {
+            // A TTL of 0 would make a value that has just expired permanent.
+            Self::At(at_ms) => Some(at_ms.saturating_sub(now_ms).max(1)),
+            Self::After(ttl_ms) => Some(ttl_ms),
+            Self::Default => None,
+            Self::Never => Some(0),
+        }
+    }
+
+    /// Whether a stored value already has this expiry. A TTL never matches, because it restarts
+    /// with every write.
+    pub(super) fn matches(self, stored: Self) -> bool {
+        match (self, stored) {
+            (Self::At(at_ms), Self::At(stored_ms)) => at_ms.abs_diff(stored_ms) <= TOLERANCE_MS,
+            (Self::Never, Self::Never) => true,
+            _ => false,
+        }
+    }
+
+    /// Whether a value written at `now_ms` with this expiry would outlive a stored one.
+    pub(super) fn outlives(self, stored: Self, now_ms: u64) -> bool {
+        let end = |expiry: Self| match expiry {
+            Self::At(at_ms) => at_ms,
+            Self::After(ttl_ms) => now_ms.saturating_add(ttl_ms),
+            Self::Default | Self::Never => u64::MAX,
+        };
+        !self.matches(stored) && end(self) > end(stored)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_value_that_expires_while_queued_does_not_become_permanent() {
+        assert_eq!(Expiry::At(5_000).ttl_ms(1_000), Some(4_000));
+        assert_eq!(Expiry::At(5_000).ttl_ms(5_000), Some(1));
+        assert_eq!(Expiry::At(5_000).ttl_ms(9_000), Some(1));
+    }
+}

@@ -1,0 +1,107 @@
+//! The keyspace that a load writes to, and which values it can store.
+
+use super::expiry::{Expiry, TOLERANCE_MS};
+use super::item::Value;
+use crate::connection::Connection;
+use crate::error::Failure;
+use crate::exit::Exit;
+use crate::time::{now_ms, rfc3339};
+use proto::ttl;
+use proto::v1::Keyspace;
+
+/// The destination keyspace and the clock of its cluster.
+pub(super) struct Target {
+    pub keyspace: Keyspace,
+    /// How far the cluster's clock is ahead of the local one. Expiry times are in cluster time.
+    clock_offset_ms: i64,
+}
+
+impl Target {
+    pub(super) async fn fetch(connection: &Connection, name: &str) -> Result<Self, Failure> {
+        let sent_ms = now_ms();
+        let view = connection.view().await.map_err(|it| it.state("nothing was loaded"))?;
+        // A timestamp within the round trip is no evidence that the clocks differ.
+        let local_ms = view.observed_at_ms.clamp(sent_ms, now_ms().max(sent_ms));
+        let clock_offset_ms = view.observed_at_ms.wrapping_sub(local_ms) as i64;
+        let mut keyspaces = view.keyspaces.into_iter().filter_map(|view| view.keyspace);
+        let keyspace = keyspaces.find(|keyspace| keyspace.name == name).ok_or_else(|| {
+            Failure::new(Exit::NotFound, "KEYSPACE_UNKNOWN", format!("there is no keyspace {name}"))
+                .state("nothing was loaded")
+                .advice("kvctl keyspaces list")
+        })?;
+        Ok(Self { keyspace, clock_offset_ms })
+    }
+
+    /// The current time on the cluster's clock, in Unix milliseconds.
+    pub(super) fn now_ms(&self) -> u64 {
+        now_ms().saturating_add_signed(self.clock_offset_ms)
+    }
+
+    /// The `ttl_ms` field of a put that is sent now.
+    pub(super) fn ttl_ms(&self, expiry: Expiry) -> Option<u64> {
+        let ttl_ms = expiry.ttl_ms(self.now_ms());
+        match (expiry, self.keyspace.ttl_max_ms) {
+            // `admit` accepts a timestamp that exceeds the maximum only by clock skew.
+            (Expiry::At(_), max_ms @ 1..) => ttl_ms.map(|ttl_ms| ttl_ms.min(max_ms)),
+            _ => ttl_ms,
+        }
+    }
+
+    /// Drops expired values, applies the default TTL and enforces the maximum TTL. Returns whether
+    /// an expiry was shortened, which only happens with `cap_ttl`.
+    pub(super) fn admit(&self, values: &mut Vec<Value>, cap_ttl: bool) -> Result<bool, Failure> {
+        let Keyspace { ttl_ms, ttl_max_ms, .. } = self.keyspace;
+        let (now_ms, mut is_capped) = (self.now_ms(), false);
+        values.retain(|value| !value.expiry.has_passed(now_ms));
+        for Value { expiry, .. } in values {
+            if *expiry == Expiry::Default {
+                *expiry = Expiry::from_ttl(if ttl_ms > 0 { ttl_ms } else { ttl_max_ms });
+            }
+            let excess = match *expiry {
+                _ if ttl_max_ms == 0 => continue,
+                Expiry::At(at_ms) if at_ms - now_ms > ttl_max_ms + TOLERANCE_MS => {
+                    format!("expires at {}", rfc3339(at_ms))
+                }
+                Expiry::After(ttl_ms) if ttl_ms > ttl_max_ms => {
+                    format!("has a TTL of {}", ttl::text(ttl_ms))
+                }
+                Expiry::Never => "never expires".to_owned(),
+                _ => continue,
+            };
+            if !cap_ttl {
+                return Err(self.exceeds_max_ttl(&excess));
+            }
+            (*expiry, is_capped) = (Expiry::After(ttl_max_ms), true);
+        }
+        Ok(is_capped)
+    }
+
+    fn exceeds_max_ttl(&self, excess: &str) -> Failure {
+        let (name, max) = (&self.keyspace.name, ttl::text(self.keyspace.ttl_max_ms));
+        let what = format!("the value exceeds the maximum TTL of keyspace {name}");
+        Failure::new(Exit::Usage, "ARGUMENT_INVALID", what)
+            .why(format!("the value {excess}, and the maximum TTL is {max}"))
+            .state("the key was not changed")
+            .advice(format!("add --cap-ttl to store such values with a TTL of {max}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn expiry_follows_the_cluster_clock() {
+        const HOUR_MS: u64 = 3_600_000;
+        let keyspace = Keyspace { ttl_max_ms: HOUR_MS, ..Keyspace::default() };
+        for clock_offset_ms in [-86_400_000, 86_400_000] {
+            let target = Target { keyspace: keyspace.clone(), clock_offset_ms };
+            let value = |at_ms| Value { bytes: "v".into(), expiry: Expiry::At(at_ms) };
+            let (expired, fresh) = (value(target.now_ms() - 1), value(target.now_ms() + HOUR_MS));
+            let mut values = vec![expired, fresh.clone()];
+            assert!(!target.admit(&mut values, false).unwrap());
+            assert_eq!(values, [fresh]);
+            assert_eq!(target.ttl_ms(Expiry::At(target.now_ms() + 2 * HOUR_MS)), Some(HOUR_MS));
+        }
+    }
+}
