@@ -291,3 +291,30 @@ fn a_value_beyond_the_maximum_ttl_is_rejected_or_capped_on_request() {
         assert_stored(&cluster, keyspace, "short", &stored(&cluster, "default", "short"));
     }
 }
+
+#[test]
+fn load_honours_or_rejects_the_ttl_of_each_row() {
+    let cluster = Cluster::start(1);
+    succeeds(&cluster, "keyspaces create cache --n 1 --ttl 1h");
+    succeeds(&cluster, "-k cache put refreshed v --ttl 5m");
+    let rows = r#"{"key":"long","value":"v","ttl":"2h"}
+                  {"key":"permanent","value":"v","ttl":"0"}
+                  {"key":"zero","value":"v","expires_at_ms":0}
+                  {"key":"default","value":"v"}
+                  {"key":"refreshed","value":"v"}"#;
+    exits(&load(&cluster, "-k cache", rows), 0);
+    assert_stored(&cluster, "cache", "long", &[("v", now_ms() + 2 * HOUR_MS)]);
+    for key in ["permanent", "zero"] {
+        assert_stored(&cluster, "cache", key, &[("v", 0)]);
+    }
+    for key in ["default", "refreshed"] {
+        assert_stored(&cluster, "cache", key, &[("v", now_ms() + HOUR_MS)]);
+    }
+    for fields in [r#""ttl":"soon""#, r#""ttl":30"#, r#""ttl":"1h","expires_at_ms":1"#] {
+        let rejected =
+            load(&cluster, "-k cache", &format!(r#"{{"key":"bad","value":"v",{fields}}}"#));
+        exits(&rejected, 2);
+        assert_contains(&rejected.stdout, "line 1: ttl ");
+    }
+    assert_eq!(stored(&cluster, "cache", "bad"), []);
+}

@@ -12,6 +12,7 @@ use crate::value::from_base64;
 use crate::{context, key};
 use bytes::Bytes;
 use proto::shell::quoted;
+use proto::ttl;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use std::borrow::Cow;
@@ -247,7 +248,27 @@ struct Line<'a> {
     value: Option<&'a RawValue>,
     value_b64: Option<&'a RawValue>,
     context: Option<&'a RawValue>,
-    expires_at_ms: Option<u64>,
+    expires_at_ms: Option<&'a RawValue>,
+    ttl: Option<&'a RawValue>,
+}
+
+impl Line<'_> {
+    fn expiry(&self, has_context: bool) -> Result<Expiry, Failure> {
+        match (self.expires_at_ms, self.ttl) {
+            (Some(_), Some(_)) => Err(Failure::usage("ttl and expires_at_ms cannot be combined")),
+            (Some(at_ms), None) => at_ms.get().parse().map(Expiry::from_timestamp).map_err(|_| {
+                Failure::usage(format!("expires_at_ms {at_ms} is not a time in Unix milliseconds"))
+            }),
+            (None, Some(text)) => {
+                ttl::parse(&text_of(text)?).map(Expiry::from_ttl).ok_or_else(|| {
+                    Failure::usage(format!("ttl {text} is invalid; it must be {}", ttl::WANTED))
+                })
+            }
+            // A line with a context comes from a dump, which omits the expiry of a permanent value.
+            (None, None) if has_context => Ok(Expiry::Never),
+            (None, None) => Ok(Expiry::Default),
+        }
+    }
 }
 
 /// A key, its context, and its value, which may be invalid.
@@ -283,13 +304,8 @@ fn of_dump(piece: &Piece) -> Result<Parsed, Failure> {
     match context.map(|text| context::from_text(&text)).transpose() {
         Ok(context) => {
             let context = context.filter(|context| !context.is_empty());
-            let expiry = match line.expires_at_ms {
-                Some(at_ms) => Expiry::from_timestamp(at_ms),
-                // A line with a context comes from a dump, which omits the field for such values.
-                None if context.is_some() => Expiry::Never,
-                None => Expiry::Default,
-            };
-            Ok((key, context, value.map(|bytes| Value { bytes, expiry })))
+            let expiry = line.expiry(context.is_some()).map_err(within);
+            Ok((key, context, value.and_then(|bytes| Ok(Value { bytes, expiry: expiry? }))))
         }
         Err(failure) => Ok((key, None, Err(failure))),
     }
