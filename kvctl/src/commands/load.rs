@@ -29,7 +29,7 @@ use proto::v1::{GetReply, get_outcome, put_outcome};
 use puts::{Put, Todo, Wanted, todo};
 use schemars::JsonSchema;
 use serde::Serialize;
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use target::Target;
 use together::Together;
@@ -53,6 +53,9 @@ const WAITING_MAX: usize = 1024;
 
 /// How often a key is looked at again because somebody else wrote it meanwhile.
 const ROUNDS: usize = 4;
+
+/// Maximum number of unknown field names that a load warns about.
+const UNKNOWN_FIELDS_MAX: usize = 16;
 
 /// An item with its share of the memory.
 type Loading = (Item, OwnedSemaphorePermit);
@@ -200,11 +203,13 @@ impl Loader<'_> {
         let parallel = self.how.parallel;
         let (mut turns, mut loading) = (Turns::default(), FuturesUnordered::new());
         let (mut score, mut stopped, mut at_end) = (Score::default(), None, false);
+        let mut reported_fields = BTreeSet::new();
         loop {
             let has_room = !at_end && loading.len() < parallel && turns.waiting < WAITING_MAX;
             tokio::select! {
                 item = items.recv(), if has_room => match item {
                     Some(Ok(item)) => {
+                        self.warn_of_unknown_fields(&item.0, &mut reported_fields, &progress);
                         let first = turns.enter(item.0.key.clone(), item);
                         loading.extend(first.map(|item| self.load(item)));
                     }
@@ -233,6 +238,21 @@ impl Loader<'_> {
         }
         drop(loading);
         self.conclude(&score, stopped, &progress)
+    }
+
+    /// Unknown fields are accepted, but a misspelled `ttl` must not go unnoticed.
+    fn warn_of_unknown_fields(
+        &self,
+        item: &Item,
+        reported: &mut BTreeSet<String>,
+        progress: &Progress,
+    ) {
+        for name in &item.unknown_fields {
+            if reported.len() < UNKNOWN_FIELDS_MAX && reported.insert(name.clone()) {
+                let warning = format!("warning: ignoring unknown field {name:?}");
+                progress.aside(|| output::note(self.settings, &warning));
+            }
+        }
     }
 
     fn conclude(
@@ -270,7 +290,7 @@ impl Loader<'_> {
     }
 
     async fn load(&self, (item, _room): Loading) -> Loaded {
-        let Item { key, values, is_all, context, place, source_bytes } = item;
+        let Item { key, values, is_all, context, place, source_bytes, .. } = item;
         let mut is_capped = false;
         let outcome = async {
             let mut values = match values {

@@ -235,3 +235,13 @@ fn as_many_siblings_as_a_key_may_have_replace_as_many() {
         assert!(text(&last).starts_with(&format!("{round} ")), "{}", text(&last));
     }
 }
+
+#[test]
+fn load_warns_once_about_each_unknown_field() {
+    let node = Node::start(1);
+    let rows = br#"{"key":"a","value":"1","ttl_ms":5} {"key":"b","value":"2","ttl_ms":5}"#;
+    let load = run_with_stdin(&node.address, &["load", "-"], rows);
+    exits(&load, 0);
+    assert_eq!(text(&load.stderr).matches(r#"ignoring unknown field "ttl_ms""#).count(), 1);
+    assert_eq!(run(&node.address, &["get", "b"]).stdout, b"2");
+}

@@ -282,6 +282,7 @@ impl Iterator for Items {
             is_all: true,
             context: Some(key.context),
             place: Place::File(path),
+            unknown_fields: Vec::new(),
         };
         Some(self.key().transpose()?.map(item))
     }

@@ -22,6 +22,8 @@ pub(in crate::commands) struct Item {
     /// Where it stands, for the report of a failure.
     pub place: Place,
     pub source_bytes: u64,
+    /// Names of JSON fields that `load` does not use.
+    pub unknown_fields: Vec<String>,
 }
 
 #[derive(Debug)]

@@ -74,7 +74,15 @@ fn tree_item(prefix: &Bytes, file: TreeFile) -> Item {
         Ok(key) => (key, Values::File(file)),
         Err(failure) => (name.into(), Values::Bad(failure)),
     };
-    Item { key, values, is_all: true, context: None, place, source_bytes }
+    Item {
+        key,
+        values,
+        is_all: true,
+        context: None,
+        place,
+        source_bytes,
+        unknown_fields: Vec::new(),
+    }
 }
 
 /// The items of a text, and whether it is as long as its source.
@@ -223,6 +231,7 @@ fn is_sibling(item: &Item, next: &Item) -> bool {
 /// Takes a sibling in. If one is bad all are: the rest alone would replace it.
 fn join(item: &mut Item, next: Item) {
     item.source_bytes += next.source_bytes;
+    item.unknown_fields.extend(next.unknown_fields);
     match (&mut item.values, next.values) {
         (Values::Here(values), Values::Here(more)) => {
             values.extend(more);
@@ -241,6 +250,7 @@ fn join(item: &mut Item, next: Item) {
 
 /// An object as `dump` prints it, or with plain text.
 #[derive(Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
 struct Line<'a> {
     #[serde(borrow)]
     key: Option<&'a RawValue>,
@@ -252,7 +262,30 @@ struct Line<'a> {
     ttl: Option<&'a RawValue>,
 }
 
-impl Line<'_> {
+impl<'a> Line<'a> {
+    /// Parses an object and collects the names of its unknown fields. Only an object that has such
+    /// fields is parsed twice.
+    fn parse(piece: &'a Piece, unknown_fields: &mut Vec<String>) -> Result<Self, Failure> {
+        parse(piece).or_else(|failure| {
+            let mut fields: BTreeMap<Cow<str>, Option<&RawValue>> = parse(piece)?;
+            let mut take = |name: &str| fields.remove(name).flatten();
+            let line = Self {
+                key: take("key"),
+                key_b64: take("key_b64"),
+                value: take("value"),
+                value_b64: take("value_b64"),
+                context: take("context"),
+                expires_at_ms: take("expires_at_ms"),
+                ttl: take("ttl"),
+            };
+            if fields.is_empty() {
+                return Err(failure);
+            }
+            unknown_fields.extend(fields.into_keys().map(Cow::into_owned));
+            Ok(line)
+        })
+    }
+
     fn expiry(&self, has_context: bool) -> Result<Expiry, Failure> {
         match (self.expires_at_ms, self.ttl) {
             (Some(_), Some(_)) => Err(Failure::usage("ttl and expires_at_ms cannot be combined")),
@@ -275,8 +308,9 @@ impl Line<'_> {
 type Parsed = (Bytes, Option<Bytes>, Result<Value, Failure>);
 
 fn item(piece: &Piece, columns: Option<&Columns>) -> Item {
+    let mut unknown_fields = Vec::new();
     let parsed = match columns {
-        None => of_dump(piece),
+        None => of_dump(piece, &mut unknown_fields),
         Some(columns) => of_row(piece, columns),
     };
     let (key, context, value) = parsed.unwrap_or_else(|bad| (NO_KEY, None, Err(bad)));
@@ -287,11 +321,12 @@ fn item(piece: &Piece, columns: Option<&Columns>) -> Item {
         context,
         place: Place::Line(piece.line),
         source_bytes: piece.text.len() as u64,
+        unknown_fields,
     }
 }
 
-fn of_dump(piece: &Piece) -> Result<Parsed, Failure> {
-    let line: Line = parse(piece)?;
+fn of_dump(piece: &Piece, unknown_fields: &mut Vec<String>) -> Result<Parsed, Failure> {
+    let line = Line::parse(piece, unknown_fields)?;
     let of = |plain: Option<&RawValue>, b64: Option<&RawValue>, name: &str| match (plain, b64) {
         (Some(plain), None) => Ok(text_of(plain)?.into_owned().into_bytes()),
         (None, Some(b64)) => from_base64(&text_of(b64)?),

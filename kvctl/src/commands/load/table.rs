@@ -119,7 +119,15 @@ impl<R: BufRead> Iterator for Table<R> {
             };
             let place = Place::Line(row.line);
             let (is_all, source_bytes) = (true, row.length);
-            return Some(Ok(Item { key, values, is_all, context: None, place, source_bytes }));
+            return Some(Ok(Item {
+                key,
+                values,
+                is_all,
+                context: None,
+                place,
+                source_bytes,
+                unknown_fields: Vec::new(),
+            }));
         }
     }
 }
