@@ -316,13 +316,13 @@ pub(crate) struct Load {
     #[arg(long, value_name = "COLUMN", conflicts_with = "tree")]
     pub key: Option<String>,
     /// The column that holds the values [default: the whole row, as JSON]
-    #[arg(long, value_name = "COLUMN", requires = "key")]
+    #[arg(long, value_name = "COLUMN", requires = "key", conflicts_with = "tree")]
     pub value: Option<String>,
     /// Load every regular file below DIR: its key is the path relative to DIR. Symbolic links are not followed
     #[arg(long, value_name = "DIR")]
     pub tree: Option<PathBuf>,
     /// With --tree: put this before each key
-    #[arg(long, value_name = "TEXT", requires = "tree")]
+    #[arg(long, value_name = "TEXT", requires = "tree", conflicts_with = "file")]
     pub prefix: Option<OsString>,
     /// Keys under way at a time
     #[arg(long, value_name = "N", default_value_t = 1024, value_parser = clap::value_parser!(u16).range(1..=1024))]

@@ -245,3 +245,11 @@ fn load_warns_once_about_each_unknown_field() {
     assert_eq!(text(&load.stderr).matches(r#"ignoring unknown field "ttl_ms""#).count(), 1);
     assert_eq!(run(&node.address, &["get", "b"]).stdout, b"2");
 }
+
+#[test]
+fn load_rejects_flags_that_do_not_apply_to_its_source() {
+    let (node, folder) = (Node::start(1), tempfile::tempdir().unwrap());
+    let tree = folder.path().to_str().unwrap();
+    fails(&run(&node.address, &["load", "-", "--prefix", "p/"]), 2);
+    fails(&run(&node.address, &["load", "--tree", tree, "--value", "name"]), 2);
+}
