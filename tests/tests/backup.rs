@@ -318,3 +318,30 @@ fn load_honours_or_rejects_the_ttl_of_each_row() {
     }
     assert_eq!(stored(&cluster, "cache", "bad"), []);
 }
+
+#[test]
+fn siblings_are_rejected_by_a_keyspace_that_holds_one_value_per_key() {
+    let cluster = Cluster::start(1);
+    let row = |(key, value)| format!(r#"{{"key":"{key}","value":"{value}","context":"kvc1.AA"}}"#);
+    let rows = [("siblings", "a"), ("siblings", "b"), ("counter", "5"), ("counter", "5")];
+    let dump = rows.map(row).concat() + &row(("member", "")).repeat(2) + &row(("single", "v"));
+    for (keyspace, policy) in [("lww", "--conflicts newest"), ("locks", "--mode linearizable")] {
+        succeeds(&cluster, &format!("keyspaces create {keyspace} --n 1 {policy}"));
+        let loaded = load(&cluster, &format!("-k {keyspace}"), &dump);
+        exits(&loaded, 12);
+        assert_eq!(text(&loaded.stdout).matches("holds one per key").count(), 2);
+        for key in ["siblings", "counter"] {
+            assert_eq!(stored(&cluster, keyspace, key), []);
+        }
+        assert_stored(&cluster, keyspace, "member", &[("", 0)]);
+
+        let keep = format!("-k {keyspace} --on-conflict sibling");
+        exits(&load(&cluster, &keep, r#"{"key":"single","value":"other"}"#), 4);
+        assert_stored(&cluster, keyspace, "single", &[("v", 0)]);
+        exits(
+            &load(&cluster, &keep, r#"{"key":"single","value":"v"} {"key":"new","value":"v"}"#),
+            0,
+        );
+        assert_stored(&cluster, keyspace, "new", &[("v", 0)]);
+    }
+}

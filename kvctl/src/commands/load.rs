@@ -26,7 +26,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use proto::v1::replica_answer::Verdict;
 use proto::v1::{GetReply, get_outcome, put_outcome};
-use puts::{Put, Todo, Wanted, todo};
+use puts::{Put, Todo, Wanted, merge_identical, todo};
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::{BTreeSet, HashMap, VecDeque};
@@ -303,6 +303,9 @@ impl Loader<'_> {
                 return Ok(Done::Expired);
             }
             values.sort();
+            if !self.target.keeps_siblings() {
+                merge_identical(&mut values);
+            }
             self.store(&key, &values, is_all, context.as_ref()).await
         };
         let outcome = outcome.await;
@@ -318,12 +321,16 @@ impl Loader<'_> {
         context: Option<&Bytes>,
     ) -> Result<Done, Failure> {
         let bytes = values.iter().map(|value| value.bytes.len() as u64).sum();
-        let wanted = Wanted { key, values, is_all, context, now_ms: self.target.now_ms() };
+        let (now_ms, keeps_siblings) = (self.target.now_ms(), self.target.keeps_siblings());
+        let wanted = Wanted { key, values, is_all, context, now_ms, keeps_siblings };
         let replaces = self.how.on_conflict == OnConflict::Replace;
         for round in 0..ROUNDS {
             let (found, proven) = self.look(key).await?;
             let puts = match todo(self.how.on_conflict, &found, proven, &wanted) {
                 Todo::Skip => return Ok(Done::Skipped),
+                Todo::NeedsSiblings => {
+                    return Err(self.target.siblings_unsupported(key, values.len()));
+                }
                 Todo::Nothing if replaces && found.siblings.len() > values.len() => {
                     return Err(replaced_none(key));
                 }

@@ -14,6 +14,8 @@ pub(super) enum Todo {
     Skip,
     /// It holds what it is to hold.
     Nothing,
+    /// It would need several values, and the keyspace holds only one per key.
+    NeedsSiblings,
     /// In this order.
     Put(Vec<Put>),
 }
@@ -42,6 +44,8 @@ pub(super) struct Wanted<'a> {
     pub context: Option<&'a Bytes>,
     /// The cluster's time, in Unix milliseconds.
     pub now_ms: u64,
+    /// Whether the keyspace can hold several values per key.
+    pub keeps_siblings: bool,
 }
 
 /// Compares what a key holds with what it is to hold. `proven` says that what it holds is on as many
@@ -80,6 +84,10 @@ pub(super) fn todo(how: OnConflict, found: &GetReply, proven: bool, wanted: &Wan
     if same && proven {
         return Todo::Nothing;
     }
+    let adds = (keeps || !wanted.is_all) && !there.is_empty();
+    if !wanted.keeps_siblings && (wanted.values.len() > 1 || adds && others) {
+        return Todo::NeedsSiblings;
+    }
     let put = |at: usize, context: &Bytes, seen: &Bytes| Put {
         value: wanted.values[at].bytes.clone(),
         expiry: wanted.values[at].expiry,
@@ -88,7 +96,7 @@ pub(super) fn todo(how: OnConflict, found: &GetReply, proven: bool, wanted: &Wan
         request_id: wanted.name(at, seen),
     };
     let blind = Bytes::new();
-    if (keeps || !wanted.is_all) && !there.is_empty() {
+    if adds {
         let puts = (0..wanted.values.len()).filter_map(|at| match held(at) {
             // The key may still store an expired copy from an earlier load. With the same request
             // id, this put would be taken for a retry of that one.
@@ -115,6 +123,18 @@ pub(super) fn todo(how: OnConflict, found: &GetReply, proven: bool, wanted: &Wan
         false => Put { instead: Some(seen.clone()), ..put(at, &blind, seen) },
     });
     Todo::Put(puts.collect())
+}
+
+/// Reduces identical siblings, such as concurrent adds of a set member, to the one that expires
+/// last. Equal numbers are kept because they may be the parts of a counter. `values` is sorted.
+pub(super) fn merge_identical(values: &mut Vec<Value>) {
+    let is_number = |bytes: &[u8]| str::from_utf8(bytes).is_ok_and(|it| it.parse::<i64>().is_ok());
+    if let [first, .., last] = &values[..]
+        && first.bytes == last.bytes
+        && !is_number(&first.bytes)
+    {
+        values.drain(..values.len() - 1);
+    }
 }
 
 impl Wanted<'_> {
@@ -202,7 +222,7 @@ mod tests {
     }
 
     fn wanted(values: &[Value]) -> Wanted<'_> {
-        Wanted { key: b"k", values, is_all: true, context: None, now_ms: 0 }
+        Wanted { key: b"k", values, is_all: true, context: None, now_ms: 0, keeps_siblings: true }
     }
 
     fn values(count: std::ops::Range<usize>) -> impl Strategy<Value = Vec<Bytes>> {

@@ -5,9 +5,10 @@ use super::item::Value;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
+use crate::key;
 use crate::time::{now_ms, rfc3339};
 use proto::ttl;
-use proto::v1::Keyspace;
+use proto::v1::{Conflicts, Keyspace, Mode};
 
 /// The destination keyspace and the clock of its cluster.
 pub(super) struct Target {
@@ -30,6 +31,37 @@ impl Target {
                 .advice("kvctl keyspaces list")
         })?;
         Ok(Self { keyspace, clock_offset_ms })
+    }
+
+    pub(super) fn is_linearizable(&self) -> bool {
+        self.keyspace.mode() == Mode::Linearizable
+    }
+
+    /// Whether a key can hold several values. Otherwise every put replaces the stored value.
+    pub(super) fn keeps_siblings(&self) -> bool {
+        !self.is_linearizable() && self.keyspace.conflicts() != Conflicts::Newest
+    }
+
+    /// The error for a key that would need several values in a keyspace that holds one.
+    pub(super) fn siblings_unsupported(&self, key: &[u8], source_values: usize) -> Failure {
+        let (key, name) = (key::show(key), &self.keyspace.name);
+        let what = format!("{key} needs several values, but keyspace {name} holds one per key");
+        let (why, advice) = match source_values {
+            1 => (
+                "the key has another value, which --on-conflict sibling or an unreadable \
+                 neighbouring line requires keeping"
+                    .to_owned(),
+                "fix any unreadable line, then use --on-conflict replace or --on-conflict skip",
+            ),
+            count => (
+                format!("the source has {count} values for it: siblings or the parts of a counter"),
+                "resolve or sum the values in the source, or use a keyspace that keeps siblings",
+            ),
+        };
+        Failure::new(Exit::Conflict, "SIBLINGS", what)
+            .why(why)
+            .state("the key was not changed")
+            .advice(advice)
     }
 
     /// The current time on the cluster's clock, in Unix milliseconds.
