@@ -345,3 +345,16 @@ fn siblings_are_rejected_by_a_keyspace_that_holds_one_value_per_key() {
         assert_stored(&cluster, keyspace, "new", &[("v", 0)]);
     }
 }
+
+#[test]
+fn a_repeated_load_does_not_rewrite_linearizable_values() {
+    let cluster = Cluster::start(1);
+    succeeds(&cluster, "keyspaces create locks --n 1 --mode linearizable");
+    exits(&load(&cluster, "-k locks", &rows(0..3, "v")), 0);
+    // A rewrite would change the contexts, and fail the next conditional write of every client.
+    let before = succeeds(&cluster, "-k locks dump");
+    for policy in ["replace", "sibling", "skip"] {
+        exits(&load(&cluster, &format!("-k locks --on-conflict {policy}"), &rows(0..3, "v")), 0);
+        assert_eq!(succeeds(&cluster, "-k locks dump"), before, "{policy}");
+    }
+}

@@ -261,3 +261,15 @@ fn nothing_that_was_acknowledged_in_a_batch_is_lost_when_nodes_are_killed() {
     let summary = Summary::of(&history);
     assert!(["get", "put"].iter().all(|kind| summary.of_kind(kind).ok > 100), "{summary}");
 }
+
+#[test]
+fn a_linearizable_batch_get_reports_that_a_majority_holds_the_value() {
+    let cluster = Cluster::start(3);
+    ok(cluster.kvctl(&["keyspaces", "create", "locks", "--mode", "linearizable"]));
+    ok(cluster.kvctl(&["-k", "locks", "put", "k", "v"]));
+    let (keyspace, keys) = ("locks".into(), vec!["k".into()]);
+    let request = GetManyRequest { keyspace, keys, r: None, timeout_ms: PATIENCE_MS };
+    let client = cluster.client(0);
+    let reply = cluster.block_on(async { client.kv().get_many(request).await }).unwrap();
+    assert_eq!(reply.into_inner().outcomes[0].held_by, 2);
+}

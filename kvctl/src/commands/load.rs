@@ -354,6 +354,12 @@ impl Loader<'_> {
 
     /// What a key holds, and whether it is on as many replicas as a put of it would be.
     async fn look(&self, key: &Bytes) -> Result<(GetReply, bool), Failure> {
+        let (reply, proven) = self.read(key).await?;
+        // A linearizable read only returns what a majority holds, but does not list the replicas.
+        Ok((reply, proven || self.target.is_linearizable()))
+    }
+
+    async fn read(&self, key: &Bytes) -> Result<(GetReply, bool), Failure> {
         if let Some(outcome) = self.together.get(key).await
             && let Some(get_outcome::Outcome::Found(reply)) = outcome.outcome
         {
@@ -374,7 +380,7 @@ impl Loader<'_> {
                 let holding = answers.filter(|verdict| *verdict == Verdict::Match).count();
                 return Ok((reply, holding >= w as usize));
             }
-            Err(failure) if failure.code() == "QUORUM_UNMET" => {}
+            Err(failure) if failure.code() == "QUORUM_UNMET" && !self.target.is_linearizable() => {}
             Err(failure) => return Err(failure),
         }
         Ok((current(self.settings, self.connection, key).await?.reply, false))

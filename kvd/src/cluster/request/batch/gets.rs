@@ -226,8 +226,12 @@ impl Reader {
         };
         let outcome = match get::get(&self.node, request, self.started).await {
             Ok(GetReply { siblings, context, replicas, .. }) => {
-                // A fallback that answers holds nothing for certain.
-                let held_by = replicas.iter().filter(|it| it.verdict() == Verdict::Match).count();
+                let held_by = match self.keyspace.is_linearizable() {
+                    // A linearizable read lists no replicas, but only returns what a majority holds.
+                    true => usize::from(self.keyspace.w),
+                    // A fallback that answers holds nothing for certain.
+                    false => replicas.iter().filter(|it| it.verdict() == Verdict::Match).count(),
+                };
                 let found = GetReply { siblings, context, ..GetReply::default() };
                 let found = Some(get_outcome::Outcome::Found(found));
                 GetOutcome { outcome: found, held_by: held_by as u32 }
