@@ -25,7 +25,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use proto::v1::replica_answer::Verdict;
-use proto::v1::{GetReply, get_outcome, put_outcome};
+use proto::v1::{GetReply, OnlyIf, get_outcome, put_outcome};
 use puts::{Put, Todo, Wanted, merge_identical, todo};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -324,7 +324,7 @@ impl Loader<'_> {
         let (now_ms, keeps_siblings) = (self.target.now_ms(), self.target.keeps_siblings());
         let wanted = Wanted { key, values, is_all, context, now_ms, keeps_siblings };
         let replaces = self.how.on_conflict == OnConflict::Replace;
-        for round in 0..ROUNDS {
+        'rounds: for round in 0..ROUNDS {
             let (found, proven) = self.look(key).await?;
             let puts = match todo(self.how.on_conflict, &found, proven, &wanted) {
                 Todo::Skip => return Ok(Done::Skipped),
@@ -338,9 +338,21 @@ impl Loader<'_> {
                 Todo::Nothing => return Ok(Done::Stored(bytes)),
                 Todo::Put(puts) => puts,
             };
+            // In a linearizable keyspace a context makes the put conditional, but an absent key may
+            // have none.
+            let only_if = match self.target.is_linearizable() && found.siblings.is_empty() {
+                true => OnlyIf::Absent,
+                false => OnlyIf::Unspecified,
+            };
             let mut siblings = 0;
             for put in puts {
-                siblings = self.put(key, put).await?;
+                siblings = match self.put(key, put, only_if).await {
+                    // Another client wrote the key after it was read.
+                    Err(failure) if failure.code() == "CONDITION_FAILED" && round + 1 < ROUNDS => {
+                        continue 'rounds;
+                    }
+                    outcome => outcome?,
+                };
             }
             // More than were put: somebody else wrote it since it was looked at.
             if !replaces || siblings <= values.len() {
@@ -387,13 +399,13 @@ impl Loader<'_> {
     }
 
     /// Gives how many values the key has then.
-    async fn put(&self, key: &Bytes, put: Put) -> Result<usize, Failure> {
+    async fn put(&self, key: &Bytes, put: Put, only_if: OnlyIf) -> Result<usize, Failure> {
         let Put { value, expiry, context, instead, request_id } = put;
         let put = |context: Bytes| async {
             let (settings, quorum) = (self.settings, &self.how.quorum);
             let (value, request_id) = (value.clone(), request_id.clone());
             let what = (value.clone(), context.clone(), request_id.clone());
-            let together = together::request(settings, key, what, quorum);
+            let together = together::request(settings, key, what, only_if, quorum);
             match self.together.put(together, expiry).await {
                 Some(put_outcome::Outcome::Stored(reply)) => return Ok(reply),
                 Some(put_outcome::Outcome::Failed(detail)) => {
@@ -404,7 +416,7 @@ impl Loader<'_> {
             }
             let _place = self.alone.acquire().await;
             let write = Writing::new(key, (value, context), self.target.ttl_ms(expiry))?;
-            let write = Writing { request_id, ..write };
+            let write = Writing { request_id, only_if, ..write };
             Box::pin(send(settings, self.connection, write, quorum)).await
         };
         let reply = match (put(context).await, instead) {

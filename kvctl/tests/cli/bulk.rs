@@ -1,6 +1,7 @@
 //! Dumps and loads: what came out goes in again, whole and once.
 
 use crate::stub::*;
+use proto::v1::Mode;
 
 #[test]
 fn dump_and_load_round_trip_siblings_into_another_cluster() {
@@ -252,4 +253,19 @@ fn load_rejects_flags_that_do_not_apply_to_its_source() {
     let tree = folder.path().to_str().unwrap();
     fails(&run(&node.address, &["load", "-", "--prefix", "p/"]), 2);
     fails(&run(&node.address, &["load", "--tree", tree, "--value", "name"]), 2);
+}
+
+#[test]
+fn a_linearizable_load_applies_its_conflict_policy_to_a_concurrent_write() {
+    for (policy, winner) in [("skip", "theirs"), ("replace", "ours")] {
+        let node = Node::start(1);
+        {
+            let mut plans = node.plans.lock().unwrap();
+            plans.keyspace.mode = Mode::Linearizable.into();
+            plans.racing_value = Some("theirs".into());
+        }
+        let row = br#"{"key":"lock","value":"ours"}"#;
+        exits(&run_with_stdin(&node.address, &["load", "-", "--on-conflict", policy], row), 0);
+        assert_eq!(text(&run(&node.address, &["get", "lock"]).stdout), winner, "{policy}");
+    }
 }

@@ -11,7 +11,8 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use proto::v1::{
-    GetManyRequest, GetOutcome, PutManyRequest, PutOutcome, PutRequest, get_outcome, put_outcome,
+    GetManyRequest, GetOutcome, OnlyIf, PutManyRequest, PutOutcome, PutRequest, get_outcome,
+    put_outcome,
 };
 use tokio::sync::{mpsc, oneshot};
 
@@ -116,6 +117,7 @@ pub(super) fn request(
     settings: &Settings,
     key: &Bytes,
     (value, context, request_id): (Bytes, Bytes, Bytes),
+    only_if: OnlyIf,
     quorum: &WriteQuorum,
 ) -> PutRequest {
     PutRequest {
@@ -124,6 +126,7 @@ pub(super) fn request(
         value,
         context,
         request_id,
+        only_if: only_if.into(),
         w: quorum.w,
         strict: strict(quorum),
         ..PutRequest::default()

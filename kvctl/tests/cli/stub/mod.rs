@@ -227,6 +227,13 @@ impl Kv for Fake {
                 None => return Err(refusal(ErrorCode::Draining, "n1 is leaving")),
             }
         }
+        let racing_value = self.plans.lock().unwrap().racing_value.take();
+        if racing_value.is_some() {
+            self.write(&put.key, &[], racing_value)?;
+            if put.only_if() == OnlyIf::Absent {
+                return Err(refusal(ErrorCode::ConditionFailed, "the key has a value"));
+            }
+        }
         let context = self.replaced(&put.key, put.context, put.replace);
         let reply = self.write(&put.key, &context, Some(put.value))?;
         let (keyspace, up) = self.quorum();

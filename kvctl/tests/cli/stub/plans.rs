@@ -25,6 +25,8 @@ pub(crate) struct Plans {
     pub(crate) margin: Option<i32>,
     pub(crate) keyspace: Keyspace,
     pub(crate) replicas_up: u32,
+    /// A value that another client stores just before the next put arrives.
+    pub(crate) racing_value: Option<bytes::Bytes>,
     pub(crate) verdict: Verdict,
     pub(crate) node: NodeView,
     pub(crate) events: Vec<NodeEvents>,
@@ -52,6 +54,7 @@ impl Default for Plans {
             margin: None,
             keyspace: keyspace(),
             replicas_up: 1,
+            racing_value: None,
             verdict: Verdict {
                 level: Level::Ok as i32,
                 headline: "all 1 nodes up".into(),
