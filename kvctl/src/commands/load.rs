@@ -32,7 +32,7 @@ use serde::Serialize;
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use target::Target;
-use together::Together;
+use together::{Batched, Together};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 pub(super) use expiry::Expiry;
@@ -406,17 +406,18 @@ impl Loader<'_> {
             let (value, request_id) = (value.clone(), request_id.clone());
             let what = (value.clone(), context.clone(), request_id.clone());
             let together = together::request(settings, key, what, only_if, quorum);
-            match self.together.put(together, expiry).await {
-                Some(put_outcome::Outcome::Stored(reply)) => return Ok(reply),
-                Some(put_outcome::Outcome::Failed(detail)) => {
+            let retry = match self.together.put(together, expiry).await {
+                Batched::Done(put_outcome::Outcome::Stored(reply)) => return Ok(reply),
+                Batched::Done(put_outcome::Outcome::Failed(detail)) => {
                     let status = proto::error::status(&detail);
                     return Err(Failure::of_status(&status, &format!("put {}", key::show(key))));
                 }
-                None => {}
-            }
+                Batched::NotSent => false,
+                Batched::Unknown => true,
+            };
             let _place = self.alone.acquire().await;
             let write = Writing::new(key, (value, context), self.target.ttl_ms(expiry))?;
-            let write = Writing { request_id, only_if, ..write };
+            let write = Writing { request_id, only_if, retry, ..write };
             Box::pin(send(settings, self.connection, write, quorum)).await
         };
         let reply = match (put(context).await, instead) {

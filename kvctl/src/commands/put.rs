@@ -50,6 +50,8 @@ pub(crate) struct Writing<'a> {
     /// How long the value is there; 0: for good; `None`: as its keyspace says.
     pub ttl_ms: Option<u64>,
     pub explain: bool,
+    /// Whether the write was already sent in a batch whose outcome is unknown.
+    pub retry: bool,
 }
 
 impl<'a> Writing<'a> {
@@ -60,7 +62,7 @@ impl<'a> Writing<'a> {
         ttl_ms: Option<u64>,
     ) -> Result<Self, Failure> {
         let (only_if, explain, request_id) = (OnlyIf::Unspecified, false, request_id()?);
-        Ok(Self { key, value, context, only_if, request_id, ttl_ms, explain })
+        Ok(Self { key, value, context, only_if, request_id, ttl_ms, explain, retry: false })
     }
 }
 
@@ -110,7 +112,7 @@ pub(crate) async fn send(
     write: Writing<'_>,
     quorum: &WriteQuorum,
 ) -> Result<WriteReply, Failure> {
-    let (doing, was_sent) = (format!("put {}", key::show(write.key)), AtomicBool::new(false));
+    let (doing, was_sent) = (format!("put {}", key::show(write.key)), AtomicBool::new(write.retry));
     connection
         .call(&doing, Kind::Write, |client, budget| {
             let request = PutRequest {

@@ -269,3 +269,14 @@ fn a_linearizable_load_applies_its_conflict_policy_to_a_concurrent_write() {
         assert_eq!(text(&run(&node.address, &["get", "lock"]).stdout), winner, "{policy}");
     }
 }
+
+#[test]
+fn a_put_from_a_lost_batch_is_resent_as_a_retry() {
+    let node = Node::start(1);
+    node.plans.lock().unwrap().loses_batches = true;
+    exits(&run_with_stdin(&node.address, &["load", "-"], br#"{"key":"k","value":"v"}"#), 0);
+    let puts = node.plans.lock().unwrap().puts.clone();
+    // The batch, the batch again, and the individual put.
+    assert_eq!(puts.iter().map(|put| put.retry).collect::<Vec<_>>(), [false, true, true]);
+    assert!(puts.iter().all(|put| put.request_id == puts[0].request_id));
+}

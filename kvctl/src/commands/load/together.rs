@@ -14,6 +14,7 @@ use proto::v1::{
     GetManyRequest, GetOutcome, OnlyIf, PutManyRequest, PutOutcome, PutRequest, get_outcome,
     put_outcome,
 };
+use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::{mpsc, oneshot};
 
 /// Keys in one call, at most.
@@ -32,6 +33,17 @@ type Waiting<Q, A> = (Q, oneshot::Sender<A>);
 pub(super) struct Together {
     gets: mpsc::UnboundedSender<Waiting<Bytes, GetOutcome>>,
     puts: mpsc::UnboundedSender<Waiting<(PutRequest, Expiry), PutOutcome>>,
+}
+
+/// The result of offering a put to a batch.
+#[allow(clippy::large_enum_variant, reason = "almost every put ends as `Done`")]
+pub(super) enum Batched {
+    Done(put_outcome::Outcome),
+    /// The caller must send the put individually.
+    NotSent,
+    /// The batch failed as a whole and may have been applied. The caller must resend the put as a
+    /// retry.
+    Unknown,
 }
 
 /// What has been asked, to be sent by [`Asked::send`].
@@ -55,18 +67,17 @@ impl Together {
         matches!(outcome.outcome, Some(get_outcome::Outcome::Found(_))).then_some(outcome)
     }
 
-    /// What became of a put; `None`: it is to be sent by itself.
-    pub(super) async fn put(
-        &self,
-        put: PutRequest,
-        expiry: Expiry,
-    ) -> Option<put_outcome::Outcome> {
+    /// Sends a put as part of a batch, if it can be.
+    pub(super) async fn put(&self, put: PutRequest, expiry: Expiry) -> Batched {
         if put.value.len() > VALUE_BYTES_MAX {
-            return None;
+            return Batched::NotSent;
         }
         let (tell, answer) = oneshot::channel();
-        self.puts.send(((put, expiry), tell)).ok()?;
-        answer.await.ok()?.outcome
+        if self.puts.send(((put, expiry), tell)).is_err() {
+            return Batched::NotSent;
+        }
+        let outcome = answer.await.ok().and_then(|answer| answer.outcome);
+        outcome.map_or(Batched::Unknown, Batched::Done)
     }
 }
 
@@ -94,11 +105,14 @@ impl Asked {
             reply.map(|reply| reply.outcomes).unwrap_or_default()
         });
         let puts = gather(self.puts, |puts: Vec<(PutRequest, Expiry)>| async move {
+            let was_sent = AtomicBool::new(false);
             let reply = connection
                 .call("put many keys", Kind::Write, |client, budget| {
+                    let retry = was_sent.swap(true, Ordering::Relaxed);
                     // The TTL is computed per attempt, so that waiting does not extend the expiry.
                     let put = |(put, expiry): &(PutRequest, Expiry)| PutRequest {
                         ttl_ms: target.ttl_ms(*expiry),
+                        retry,
                         ..put.clone()
                     };
                     let (puts, timeout_ms) = (puts.iter().map(put).collect(), server_ms(budget));

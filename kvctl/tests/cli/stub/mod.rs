@@ -217,6 +217,7 @@ impl Kv for Fake {
         self.open()?;
         let put = request.into_inner();
         assert_eq!(put.request_id.len(), 16);
+        self.plans.lock().unwrap().puts.push(put.clone());
         if put.w.is_some_and(|w| w > 3) {
             return Err(refusal(ErrorCode::QuorumInvalid, "W must be at most N"));
         }
@@ -258,7 +259,15 @@ impl Kv for Fake {
         Err(Status::unimplemented(""))
     }
 
-    async fn put_many(&self, _: Request<PutManyRequest>) -> Result<Response<PutManyReply>, Status> {
+    async fn put_many(
+        &self,
+        request: Request<PutManyRequest>,
+    ) -> Result<Response<PutManyReply>, Status> {
+        let mut plans = self.plans.lock().unwrap();
+        if plans.loses_batches {
+            plans.puts.extend(request.into_inner().puts);
+            return Err(Status::unavailable("connection lost"));
+        }
         Err(Status::unimplemented(""))
     }
 

@@ -25,6 +25,10 @@ pub(crate) struct Plans {
     pub(crate) margin: Option<i32>,
     pub(crate) keyspace: Keyspace,
     pub(crate) replicas_up: u32,
+    /// Whether batches of puts fail as if the connection had been lost.
+    pub(crate) loses_batches: bool,
+    /// Every put that arrived, individually or in a batch.
+    pub(crate) puts: Vec<PutRequest>,
     /// A value that another client stores just before the next put arrives.
     pub(crate) racing_value: Option<bytes::Bytes>,
     pub(crate) verdict: Verdict,
@@ -54,6 +58,8 @@ impl Default for Plans {
             margin: None,
             keyspace: keyspace(),
             replicas_up: 1,
+            loses_batches: false,
+            puts: Vec::new(),
             racing_value: None,
             verdict: Verdict {
                 level: Level::Ok as i32,
