@@ -358,3 +358,19 @@ fn a_repeated_load_does_not_rewrite_linearizable_values() {
         assert_eq!(succeeds(&cluster, "-k locks dump"), before, "{policy}");
     }
 }
+
+#[test]
+fn invalid_quorum_options_are_rejected_before_anything_is_written() {
+    let (cluster, dir) = (Cluster::start(3), tempfile::tempdir().unwrap());
+    succeeds(&cluster, "keyspaces create locks --mode linearizable");
+    succeeds(&cluster, "put k old");
+    backup(&cluster, dir.path(), &[]);
+    succeeds(&cluster, "put k new");
+    for option in ["--sloppy", "--w 3", "--w 0"] {
+        exits(&load(&cluster, &format!("-k locks {option}"), &rows(0..1, "v")), 2);
+        let restore = format!("backup restore {} --yes {option}", dir.path().display());
+        exits(&kvctl(&cluster, &restore), 2);
+    }
+    assert_eq!(stored(&cluster, "locks", "k0"), []);
+    assert_stored(&cluster, "default", "k", &[("new", 0)]);
+}

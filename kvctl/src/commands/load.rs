@@ -25,7 +25,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use proto::v1::replica_answer::Verdict;
-use proto::v1::{GetReply, OnlyIf, get_outcome, put_outcome};
+use proto::v1::{GetReply, Keyspace, Mode, OnlyIf, get_outcome, put_outcome};
 use puts::{Put, Todo, Wanted, merge_identical, todo};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -144,6 +144,29 @@ pub(super) struct How {
     pub quorum: WriteQuorum,
 }
 
+impl How {
+    /// Rejects quorum options that the keyspace cannot honour. The cluster checks only the keys
+    /// that are written, and a restore must fail before it changes its first keyspace.
+    pub(super) fn check(&self, keyspace: &Keyspace) -> Result<(), Failure> {
+        let (name, is_linearizable) = (&keyspace.name, keyspace.mode() == Mode::Linearizable);
+        let w_max = if is_linearizable { keyspace.w } else { keyspace.n };
+        let failure = match self.quorum.w {
+            Some(w) if !(1..=w_max).contains(&w) => {
+                let what = format!("--w {w} is invalid for keyspace {name}");
+                Failure::new(Exit::Usage, "QUORUM_INVALID", what)
+                    .why(format!("W must be between 1 and {w_max}"))
+            }
+            _ if is_linearizable && self.quorum.sloppy => {
+                let what = format!("--sloppy is invalid for keyspace {name}");
+                Failure::new(Exit::Usage, "ARGUMENT_INVALID", what)
+                    .why("a linearizable keyspace always writes to a majority of the replicas")
+            }
+            _ => return Ok(()),
+        };
+        Err(failure.state("nothing was changed").advice("repeat the command without that option"))
+    }
+}
+
 /// Stores what a source has.
 pub(super) async fn store(
     settings: &Settings,
@@ -152,6 +175,7 @@ pub(super) async fn store(
     Source { items, total }: Source,
 ) -> Result<Exit, Failure> {
     let target = &Target::fetch(connection, &settings.keyspace).await?;
+    how.check(&target.keyspace)?;
     let w = how.quorum.w.unwrap_or(target.keyspace.w);
     let r = w.max(target.keyspace.r).min(target.keyspace.n);
     let (together, asked) = Together::new();

@@ -51,13 +51,16 @@ pub(super) async fn run(
     let view = connection.view().await?;
     let there = |name: &str| {
         let mut keyspaces = view.keyspaces.iter().filter_map(|view| view.keyspace.as_ref());
-        keyspaces.any(|keyspace| keyspace.name == name)
+        keyspaces.find(|keyspace| keyspace.name == name)
     };
     let nodes = u32::try_from(view.nodes.len()).unwrap_or(u32::MAX);
     let mut restored = Vec::new();
     for kept in wanted(settings, &found)? {
         let into = into.clone().unwrap_or_else(|| kept.policy.name.clone());
-        let made = (!there(&into)).then(|| kept.policy.made(&into, nodes)).transpose()?;
+        let made = there(&into).is_none().then(|| kept.policy.made(&into, nodes)).transpose()?;
+        if let Some(keyspace) = there(&into).or(made.as_ref()) {
+            how.check(keyspace)?;
+        }
         restored.push(Restored { kept, into, made });
     }
     let question = Question {
