@@ -3,16 +3,17 @@
 
 use bytes::Bytes;
 use proto::v1::{
-    ErrorCode, GetManyReply, GetManyRequest, GetReply, PutManyRequest, PutRequest, WriteReply,
-    get_outcome, put_outcome,
+    ErrorCode, GetManyReply, GetManyRequest, GetReply, GetRequest, PutManyRequest, PutRequest,
+    WriteReply, get_outcome, put_outcome,
 };
 use rustix::process::Signal;
 use tests::check;
 use tests::eventually;
 use tests::load::{Load, Options, Summary};
-use tests::process::{Cluster, ok, text};
+use tests::process::{Cluster, ok, run, text};
 use tests::rng::seed_of_run;
 use tests::scenario::wait_until_no_hints;
+use tests::topology::exits;
 
 /// Machines that run tests are busy, and nodes are built without optimisation.
 const PATIENCE_MS: u32 = 30_000;
@@ -272,4 +273,51 @@ fn a_linearizable_batch_get_reports_that_a_majority_holds_the_value() {
     let client = cluster.client(0);
     let reply = cluster.block_on(async { client.kv().get_many(request).await }).unwrap();
     assert_eq!(reply.into_inner().outcomes[0].held_by, 2);
+}
+
+#[test]
+fn batches_and_loads_are_as_available_as_single_requests() {
+    let mut cluster = Cluster::start(6);
+    // Stop all replicas of one key, so that only fallbacks are left for it.
+    (0..6).for_each(|via| cluster.wait_until_up(via, &["n1", "n2", "n3", "n4", "n5", "n6"]));
+    let get = GetRequest { key: "k0".into(), r: Some(3), ..GetRequest::default() };
+    let client = cluster.client(0);
+    let replicas = cluster.block_on(async { client.kv().get(get).await }).unwrap();
+    let replicas = replicas.into_inner().quorum.unwrap().replied;
+    let (down, up): (Vec<usize>, Vec<usize>) =
+        (0..6).partition(|at| replicas.contains(&cluster.nodes[*at].name));
+    down.iter().for_each(|at| cluster.nodes[*at].kill());
+    let names: Vec<&str> = up.iter().map(|at| cluster.nodes[*at].name.as_str()).collect();
+    up.iter().for_each(|via| cluster.wait_until_up(*via, &names));
+    let (via, keys) = (up[0], (0..300).map(|i| format!("k{i}")).collect::<Vec<_>>());
+
+    let client = cluster.client(via);
+    let single_get = |key: &String| {
+        let (key, timeout_ms) = (key.clone().into(), PATIENCE_MS);
+        let get = GetRequest { key, timeout_ms, ..GetRequest::default() };
+        cluster.block_on(async { client.kv().get(get).await }).is_ok()
+    };
+    let readable: Vec<bool> = keys.iter().map(single_get).collect();
+    assert!(!readable[0], "a fallback cannot prove that a key is absent");
+    let batch = found(get_all(&cluster, via, &keys));
+    assert_eq!(batch.iter().map(Result::is_ok).collect::<Vec<_>>(), readable);
+
+    let load = |keys: &[String], options: &[&str]| {
+        let row = |key: &String| format!(r#"{{"key":"{key}","value":"loaded"}}"#);
+        let rows: String = keys.iter().map(row).collect();
+        let args = [&["load", "-", "--timeout", "60s"], options].concat();
+        run(cluster.kvctl_via(via, &args).stdin(rows.as_bytes()))
+    };
+    exits(&load(&keys[..1], &["--on-conflict", "skip"]), 5);
+    exits(&load(&keys[..1], &["--strict"]), 5);
+    let loaded = load(&keys, &[]);
+    exits(&loaded, 0);
+    assert!(text(&loaded.stderr).contains("none of their replicas could be read"));
+    let batch = found(get_all(&cluster, via, &keys));
+    assert!(
+        batch.len() == keys.len() && batch.into_iter().all(|it| values(it.unwrap()) == ["loaded"])
+    );
+
+    let puts = (0..300).map(|i| PutRequest { replace: true, ..put(&format!("new{i}"), "v") });
+    assert!(put_all(&cluster, via, puts.collect()).iter().all(Result::is_ok));
 }

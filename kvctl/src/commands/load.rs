@@ -12,7 +12,7 @@ mod together;
 use crate::cli::{Load, OnConflict, WriteQuorum};
 use crate::commands::get::fetch;
 use crate::commands::progress::{Progress, Tally};
-use crate::commands::put::{Writing, current, send};
+use crate::commands::put::{Writing, current, send, strict};
 use crate::commands::tree::TreeFile;
 use crate::config::Settings;
 use crate::confirm::if_protected;
@@ -90,6 +90,8 @@ struct Loaded {
 enum Done {
     /// It holds so many bytes of the source now.
     Stored(u64),
+    /// Likewise, but no replica could be read, so earlier values may return as siblings.
+    StoredBlind(u64),
     /// It did before.
     Unchanged(u64),
     Skipped,
@@ -302,6 +304,14 @@ impl Loader<'_> {
             text += &format!(", {} capped to the maximum TTL", score.capped);
         }
         output::note(self.settings, &text);
+        if score.blind > 0 && self.target.keeps_siblings() {
+            let warning = format!(
+                "warning: {} keys were written while none of their replicas could be read; \
+                 their earlier values, if any, will return as siblings",
+                score.blind
+            );
+            output::note(self.settings, &warning);
+        }
         let done = keys + skipped;
         match stopped {
             Some(failure) if done == 0 => Err(failure),
@@ -349,7 +359,14 @@ impl Loader<'_> {
         let wanted = Wanted { key, values, is_all, context, now_ms, keeps_siblings };
         let replaces = self.how.on_conflict == OnConflict::Replace;
         'rounds: for round in 0..ROUNDS {
-            let (found, proven) = self.look(key).await?;
+            let (found, proven, is_blind) = match self.look(key).await {
+                Ok((found, proven)) => (found, proven, false),
+                // With all replicas down, fallbacks accept a write but cannot prove a key absent.
+                Err(failure) if failure.code() == "QUORUM_UNMET" && self.may_write_blind() => {
+                    (GetReply::default(), false, true)
+                }
+                Err(failure) => return Err(failure),
+            };
             let puts = match todo(self.how.on_conflict, &found, proven, &wanted) {
                 Todo::Skip => return Ok(Done::Skipped),
                 Todo::NeedsSiblings => {
@@ -380,12 +397,24 @@ impl Loader<'_> {
             }
             // More than were put: somebody else wrote it since it was looked at.
             if !replaces || siblings <= values.len() {
-                return Ok(Done::Stored(bytes));
+                return Ok(if is_blind { Done::StoredBlind(bytes) } else { Done::Stored(bytes) });
             }
         }
         let what = format!("{} has several values: other clients keep writing it", key::show(key));
         Err(Failure::new(Exit::Conflict, "SIBLINGS", what)
             .state("the loaded value is one of them; the same load again replaces them all"))
+    }
+
+    /// Whether a key that cannot be read may be written anyway. The write must be sloppy, and must
+    /// not displace a value that `--on-conflict` protects.
+    fn may_write_blind(&self) -> bool {
+        let is_sloppy = self.target.keyspace.mode() == Mode::Sloppy;
+        let is_allowed = match self.how.on_conflict {
+            OnConflict::Replace => true,
+            OnConflict::Sibling => self.target.keeps_siblings(),
+            OnConflict::Skip => false,
+        };
+        is_allowed && strict(&self.how.quorum).map_or(is_sloppy, |strict| !strict)
     }
 
     /// What a key holds, and whether it is on as many replicas as a put of it would be.
@@ -472,6 +501,8 @@ struct Score {
     expired: u64,
     /// Keys that were written with a shortened expiry.
     capped: u64,
+    /// Keys that were written although none of their replicas could be read.
+    blind: u64,
     exits: Vec<Exit>,
     /// Keys that failed one after the other because no node was reachable.
     unreachable: usize,
@@ -487,7 +518,8 @@ impl Score {
                 self.tally.skipped += 1;
                 self.expired += 1;
             }
-            Ok(Done::Stored(bytes) | Done::Unchanged(bytes)) => {
+            Ok(Done::Stored(bytes) | Done::StoredBlind(bytes) | Done::Unchanged(bytes)) => {
+                self.blind += u64::from(matches!(loaded.outcome, Ok(Done::StoredBlind(_))));
                 self.tally.keys += 1;
                 self.tally.bytes += bytes;
                 self.tally.unchanged += u64::from(matches!(loaded.outcome, Ok(Done::Unchanged(_))));
