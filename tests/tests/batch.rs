@@ -321,3 +321,15 @@ fn batches_and_loads_are_as_available_as_single_requests() {
     let puts = (0..300).map(|i| PutRequest { replace: true, ..put(&format!("new{i}"), "v") });
     assert!(put_all(&cluster, via, puts.collect()).iter().all(Result::is_ok));
 }
+
+#[test]
+fn puts_of_one_key_stay_ordered_under_both_names_of_the_default_keyspace() {
+    let cluster = Cluster::start(1);
+    let puts = [("", "first"), ("default", "second")].map(|(keyspace, value)| PutRequest {
+        keyspace: keyspace.into(),
+        replace: true,
+        ..put("k", value)
+    });
+    assert!(put_all(&cluster, 0, puts.into()).iter().all(Result::is_ok));
+    assert_eq!(values(found(get_all(&cluster, 0, &["k".into()])).remove(0).unwrap()), ["second"]);
+}

@@ -113,8 +113,11 @@ pub(super) async fn put_all(
     let mut ended: Vec<Ended> = Vec::with_capacity(rest.len());
     while !rest.is_empty() {
         let mut keys = HashSet::new();
-        let is_first =
-            |asked: &Asked| keys.insert((asked.put.keyspace.clone(), asked.put.key.clone()));
+        let is_first = |Asked { put, .. }: &Asked| {
+            // The default keyspace has two names.
+            let keyspace = if put.keyspace == "default" { "" } else { &put.keyspace };
+            keys.insert((keyspace.to_owned(), put.key.clone()))
+        };
         let (round, later) = rest.into_iter().partition(is_first);
         ended.extend(put_round(node, round, started).await);
         rest = later;
