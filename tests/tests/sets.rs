@@ -153,3 +153,15 @@ fn members_that_failed_are_named_and_the_others_are_added() {
     assert_eq!(by(&cluster, 0, &["get", "s/b"]), "a value");
     assert_eq!(by(&cluster, 0, &["smembers", "s"]), "a\nb\nc\n");
 }
+
+#[test]
+fn a_whole_batch_of_keys_with_values_does_not_block_later_members() {
+    let cluster = start(1, &["--n", "1"]);
+    let members: Vec<String> = (0..256).map(|number| format!("{number:03}")).collect();
+    let rows: String =
+        members.iter().map(|it| format!(r#"{{"key":"s/{it}","value":"v"}}"#)).collect();
+    ok(cluster.kvctl(&["-k", "sets", "load", "-"]).stdin(rows.as_bytes()));
+    let added = run(cluster.kvctl(&["-k", "sets", "sadd", "s", "last"]).args_of(&members));
+    assert_eq!(added.status.code(), Some(12), "{}", text(&added.stderr));
+    by(&cluster, 0, &["exists", "s/last"]);
+}

@@ -71,7 +71,7 @@ impl Change<'_> {
         let (mut rest, mut done, mut failed) = (&keys[..], 0, Failed::default());
         while !rest.is_empty() {
             let (batch, later) = rest.split_at(BATCH.min(rest.len()));
-            let before = done;
+            let mut is_progressing = false;
             let outcomes = match self.what {
                 What::Add { ttl_ms } => self.add(batch, ttl_ms).await,
                 What::Remove => self.remove(batch).await,
@@ -79,6 +79,9 @@ impl Change<'_> {
             match outcomes {
                 Ok(outcomes) => {
                     for (key, outcome) in batch.iter().zip(outcomes) {
+                        // A conflict concerns one member and says nothing about the others.
+                        is_progressing |=
+                            outcome.as_ref().err().is_none_or(|it| it.exit == Exit::Conflict);
                         match outcome {
                             Ok(()) => done += 1,
                             Err(failure) => failed.add(failure, from_ref(key)),
@@ -88,7 +91,7 @@ impl Change<'_> {
                 Err(failure) => failed.add(failure, batch),
             }
             rest = later;
-            if done == before {
+            if !is_progressing {
                 // All members lie on the same nodes: the others would only fail slowly.
                 failed.add_to_last(rest);
                 break;
@@ -234,7 +237,7 @@ impl Failed {
     }
 
     fn add_to_last(&mut self, keys: &[Bytes]) {
-        if let Some((_, of)) = self.0.last_mut() {
+        if let Some((_, of)) = self.0.iter_mut().rfind(|(it, _)| it.exit != Exit::Conflict) {
             of.extend_from_slice(keys);
         }
     }
