@@ -374,3 +374,12 @@ fn invalid_quorum_options_are_rejected_before_anything_is_written() {
     assert_eq!(stored(&cluster, "locks", "k0"), []);
     assert_stored(&cluster, "default", "k", &[("new", 0)]);
 }
+
+#[test]
+fn dump_warns_that_a_tree_does_not_record_expiry() {
+    let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
+    succeeds(&cluster, "put k v --ttl 1h");
+    let dump = kvctl(&cluster, &format!("dump --tree {}", dir.path().display()));
+    exits(&dump, 0);
+    assert_contains(&dump.stderr, "does not record the expiry of 1 values");
+}

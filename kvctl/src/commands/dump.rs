@@ -31,6 +31,8 @@ struct Dumper<'a> {
     args: &'a Dump,
     prefix: Bytes,
     tally: Tally,
+    /// Expiring values that were written as files, which cannot record an expiry.
+    expiring_files: u64,
 }
 
 pub(crate) async fn run(
@@ -44,6 +46,7 @@ pub(crate) async fn run(
         args: &args,
         prefix: key::prefix(args.prefix.clone()),
         tally: Tally::default(),
+        expiring_files: 0,
     };
     let pages = Whole::new(connection);
     let wanted = dumper.wanted();
@@ -116,6 +119,7 @@ impl Dumper<'_> {
             };
             let below = item.key.strip_prefix(self.prefix.as_ref()).unwrap_or(&item.key);
             tree::write(folder, below, &only.value)?;
+            self.expiring_files += u64::from(only.expires_at_ms > 0);
         }
         for sibling in &item.siblings {
             let bytes = sibling.value.len() as u64;
@@ -149,6 +153,11 @@ impl Dumper<'_> {
             value::size(bytes)
         );
         output::note(self.settings, &text);
+        if self.expiring_files > 0 {
+            let count = self.expiring_files;
+            let warning = format!("warning: --tree does not record the expiry of {count} values");
+            output::note(self.settings, &warning);
+        }
         let is_whole = incomplete.is_none();
         if let Some(failure) = incomplete {
             failure.report(self.settings.shape());
