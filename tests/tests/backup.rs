@@ -5,9 +5,9 @@ use proto::v1::GetRequest;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::process::Output;
+use std::process::{Command, Output};
 use std::time::{SystemTime, UNIX_EPOCH};
-use tests::process::{Cluster, ok, run, text};
+use tests::process::{Cluster, binary, ok, run, text};
 use tests::topology::{exits, json};
 
 /// Rows that `load` takes.
@@ -382,4 +382,25 @@ fn dump_warns_that_a_tree_does_not_record_expiry() {
     let dump = kvctl(&cluster, &format!("dump --tree {}", dir.path().display()));
     exits(&dump, 0);
     assert_contains(&dump.stderr, "does not record the expiry of 1 values");
+}
+
+#[test]
+fn backups_are_accessible_only_to_their_owner() {
+    let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
+    let backups = dir.path().join("backups");
+    succeeds(&cluster, "put k v");
+    // A restrictive umask in the test environment would hide the wrong mode.
+    let mut create = Command::new("sh");
+    create.args(["-c", r#"umask 0 && exec "$0" backup create "$1""#]);
+    create.arg(binary("kvctl")).arg(&backups).env_clear();
+    create.env("HOME", cluster.dir()).env("KVCTL_ENDPOINTS", &cluster.nodes[0].address);
+    exits(&create.output().unwrap(), 0);
+    let (mut paths, mut checked) = (vec![backups], 0);
+    while let Some(path) = paths.pop() {
+        let expected = if path.is_dir() { 0o700 } else { 0o600 };
+        assert_eq!(path.metadata().unwrap().mode() & 0o777, expected, "{}", path.display());
+        paths.extend(fs::read_dir(&path).into_iter().flatten().map(|entry| entry.unwrap().path()));
+        checked += 1;
+    }
+    assert!(checked >= 5, "two directories, the lock, the manifest and a data file");
 }

@@ -2,7 +2,7 @@
 //! has only what differs is read.
 
 use super::folder::{Folder, Found};
-use super::manifest::{Kept, Manifest, Part, Policy, Stored};
+use super::manifest::{Kept, Manifest, Part, Policy, Stored, create_file};
 use super::pace::Pace;
 use super::records::{self, Mark, Writer};
 use crate::commands::progress::{Progress, Tally};
@@ -21,7 +21,8 @@ use proto::v1::{
     ClusterView, GetManyRequest, GetOutcome, GetReply, KeyspaceView, ScanItem, get_outcome,
 };
 use std::collections::HashMap;
-use std::fs;
+use std::fs::{self, File};
+use std::io;
 use std::path::Path;
 use std::time::Instant;
 
@@ -351,6 +352,10 @@ impl Compared {
 fn share(from: &Path, to: &Path, file: &Stored) -> Result<(), Failure> {
     let (from, to) = (from.join(&file.name), to.join(&file.name));
     // Some file systems have no hard links.
-    let shared = fs::hard_link(&from, &to).or_else(|_| fs::copy(&from, &to).map(drop));
+    let shared = fs::hard_link(&from, &to).or_else(|_| {
+        let mut copy = create_file(&to)?;
+        io::copy(&mut File::open(&from)?, &mut copy)?;
+        copy.sync_all()
+    });
     shared.map_err(|error| Failure::file(&to, &error))
 }

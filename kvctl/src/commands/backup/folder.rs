@@ -1,13 +1,14 @@
 //! Where backups are kept: a directory for each, named by the time it was made.
 
-use super::manifest::{self, Manifest};
+use super::manifest::{self, DIRECTORY_MODE, FILE_MODE, Manifest};
 use crate::cli::Which;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::time::{now_ms, rfc3339};
 use proto::shell::quoted;
-use std::fs::{self, File, TryLockError};
+use std::fs::{self, DirBuilder, File, Permissions, TryLockError};
 use std::io::{self, ErrorKind};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use tempfile::TempDir;
 
@@ -34,8 +35,8 @@ impl Folder {
     /// Makes it if it is not there. What a backup left that was killed is removed.
     pub(super) fn open(path: &Path) -> Result<Self, Failure> {
         let failed = |error: io::Error| Failure::file(path, &error);
-        fs::create_dir_all(path).map_err(failed)?;
-        let lock = File::options().create(true).append(true).open(path.join(LOCK));
+        DirBuilder::new().recursive(true).mode(DIRECTORY_MODE).create(path).map_err(failed)?;
+        let lock = File::options().create(true).append(true).mode(FILE_MODE).open(path.join(LOCK));
         let lock = lock.map_err(failed)?;
         match lock.try_lock() {
             Ok(()) => {}
@@ -73,7 +74,10 @@ impl Folder {
 
     /// A directory for a new backup. It is gone again unless it is finished.
     pub(super) fn begin(&self) -> Result<TempDir, Failure> {
-        let made = tempfile::Builder::new().prefix(UNFINISHED).tempdir_in(&self.path);
+        let made = tempfile::Builder::new()
+            .prefix(UNFINISHED)
+            .permissions(Permissions::from_mode(DIRECTORY_MODE))
+            .tempdir_in(&self.path);
         made.map_err(|error| Failure::file(&self.path, &error))
     }
 
@@ -81,7 +85,8 @@ impl Folder {
     pub(super) fn finish(&self, new: TempDir, manifest: Manifest) -> Result<Found, Failure> {
         let failed = |error: io::Error| Failure::file(&self.path, &error);
         let text = crate::output::pretty(&manifest)?;
-        crate::value::write_file(&new.path().join(manifest::NAME), text.as_bytes())?;
+        proto::file::write(&new.path().join(manifest::NAME), text.as_bytes(), FILE_MODE)
+            .map_err(failed)?;
         File::open(new.path()).and_then(|folder| folder.sync_all()).map_err(failed)?;
         let id = id(manifest.made_at_ms);
         let path = self.path.join(&id);

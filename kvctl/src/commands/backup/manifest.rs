@@ -7,13 +7,18 @@ use proto::v1::{Compression, Conflicts, Keyspace, Mode};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::fs::{self, File};
-use std::io::{BufRead, BufReader};
+use std::io::{self, BufRead, BufReader};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 pub(super) const NAME: &str = "manifest.json";
 
 /// Rises when an older kvctl would misread what a newer one wrote.
 const FORMAT: u32 = 1;
+
+/// Backups contain every value, so only their owner may read them.
+pub(super) const FILE_MODE: u32 = 0o600;
+pub(super) const DIRECTORY_MODE: u32 = 0o700;
 
 /// Read at a time.
 const READ_BYTES: usize = 64 * 1024;
@@ -123,6 +128,11 @@ impl Manifest {
     pub(super) fn file_bytes(&self) -> u64 {
         self.files().map(|file| file.bytes).sum()
     }
+}
+
+/// Creates a backup file that does not exist yet.
+pub(super) fn create_file(path: &Path) -> io::Result<File> {
+    File::options().write(true).create_new(true).mode(FILE_MODE).open(path)
 }
 
 impl Stored {

@@ -1,7 +1,7 @@
 //! The files of a backup: lines as `dump` prints them, compressed. One without a value says that the key
 //! was deleted since the file before.
 
-use super::manifest::{Part, Stored};
+use super::manifest::{Part, Stored, create_file};
 use crate::commands::load::{Expiry, Item, Place, Value, Values};
 use crate::context;
 use crate::error::Failure;
@@ -78,7 +78,7 @@ impl Writer {
     /// Makes a file that is not there yet.
     pub(super) fn new(folder: &Path, name: String) -> Result<Self, Failure> {
         let path = folder.join(&name);
-        let made = File::create_new(&path).and_then(|file| {
+        let made = create_file(&path).and_then(|file| {
             write::Encoder::new(Hashed { file, bytes: 0, hasher: Sha256::new() }, LEVEL)
         });
         let out = made.map_err(|error| Failure::file(&path, &error))?;
