@@ -404,3 +404,18 @@ fn backups_are_accessible_only_to_their_owner() {
     }
     assert!(checked >= 5, "two directories, the lock, the manifest and a data file");
 }
+
+#[test]
+fn restore_always_names_the_backup_and_its_cluster() {
+    let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
+    let at = dir.path().display();
+    backup(&cluster, dir.path(), &[]);
+    let list = json(succeeds(&cluster, &format!("backup list {at} -o json")).as_bytes());
+    let made = &list["data"][0];
+    let [id, cluster_id] = [&made["backup"], &made["cluster"]["id"]].map(|it| it.as_str().unwrap());
+    for flags in ["--yes", "--yes --quiet"] {
+        let restore = kvctl(&cluster, &format!("backup restore {at} {flags}"));
+        exits(&restore, 0);
+        assert_contains(&restore.stderr, &format!("backup {id} of cluster test ({cluster_id})"));
+    }
+}

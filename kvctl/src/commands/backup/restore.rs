@@ -15,7 +15,8 @@ use crate::exit::Exit;
 use crate::keyspace::mode_name;
 use crate::output::note;
 use crate::time::{for_people, now_ms};
-use proto::v1::Keyspace;
+use crate::value::hex;
+use proto::v1::{ClusterView, Keyspace};
 use std::time::Duration;
 
 /// Keys under way at a time.
@@ -63,9 +64,16 @@ pub(super) async fn run(
         }
         restored.push(Restored { kept, into, made });
     }
+    // Printed even with --yes and --quiet: a directory can hold backups of several clusters, and
+    // the log of an unattended restore must show which one was used.
+    let unmuted = Settings { quiet: false, ..settings.clone() };
+    note(&unmuted, &source(&found, &view));
+    for line in details(&found, &restored, how.on_conflict) {
+        note(if settings.yes { settings } else { &unmuted }, &line);
+    }
     let question = Question {
         what: format!("restoring backup {}", found.id),
-        details: details(&found, &restored, how.on_conflict, &view.name),
+        details: Vec::new(),
         ask: "Restore it?".to_owned(),
     };
     confirm(settings, question).await?;
@@ -101,18 +109,17 @@ fn wanted(settings: &Settings, found: &Found) -> Result<Vec<Kept>, Failure> {
     }
 }
 
-/// What somebody should know before it is done.
-fn details(
-    found: &Found,
-    restored: &[Restored],
-    on_conflict: OnConflict,
-    cluster: &str,
-) -> Vec<String> {
-    let Found { id, manifest, .. } = found;
-    let age = Duration::from_millis(now_ms().saturating_sub(manifest.made_at_ms));
-    let from = format!("backup {id} of cluster {}, {} old", manifest.cluster, for_people(age));
-    let mut details = vec![format!("{from}, into cluster {cluster}:")];
-    if !manifest.complete {
+/// Identifies the backup, its cluster and the destination. Cluster names need not be unique.
+fn source(Found { id, manifest, .. }: &Found, view: &ClusterView) -> String {
+    let age = for_people(Duration::from_millis(now_ms().saturating_sub(manifest.made_at_ms)));
+    let from = format!("cluster {} ({})", manifest.cluster, manifest.cluster_id);
+    format!("backup {id} of {from}, {age} old, into cluster {} ({})", view.name, hex(&view.id))
+}
+
+/// Describes what the restore will change.
+fn details(found: &Found, restored: &[Restored], on_conflict: OnConflict) -> Vec<String> {
+    let mut details = Vec::new();
+    if !found.manifest.complete {
         details.push("  it may lack keys: some nodes were down when it was made".to_owned());
     }
     for Restored { kept, into, made } in restored {
