@@ -419,3 +419,29 @@ fn restore_always_names_the_backup_and_its_cluster() {
         assert_contains(&restore.stderr, &format!("backup {id} of cluster test ({cluster_id})"));
     }
 }
+
+#[test]
+fn a_damaged_keyspace_does_not_block_an_intact_one() {
+    let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
+    let at = dir.path().display();
+    succeeds(&cluster, "keyspaces create other --n 1");
+    let put_both = |value: &str| {
+        for keyspace in ["default", "other"] {
+            succeeds(&cluster, &format!("-k {keyspace} put k {value}"));
+        }
+    };
+    put_both("old");
+    let file_of_other = files(&backup(&cluster, dir.path(), &[])).pop().unwrap();
+    fs::write(file_of_other, "damaged").unwrap();
+    put_both("new");
+    for selection in ["", " -k other"] {
+        exits(&kvctl(&cluster, &format!("backup verify {at}{selection}")), 11);
+        exits(&kvctl(&cluster, &format!("backup restore {at} --yes{selection}")), 11);
+    }
+    assert_stored(&cluster, "default", "k", &[("new", 0)]);
+    succeeds(&cluster, &format!("backup verify {at} -k default"));
+    succeeds(&cluster, &format!("backup restore {at} -k default --yes"));
+    assert_stored(&cluster, "default", "k", &[("old", 0)]);
+    assert_stored(&cluster, "other", "k", &[("new", 0)]);
+    assert_eq!(succeeds(&cluster, &format!("backup list {at} -k absent -o name")), "");
+}

@@ -89,7 +89,8 @@ pub(crate) async fn run(
 }
 
 fn list(settings: &Settings, dir: &Path) -> Result<Exit, Failure> {
-    show(settings, "kvctl.backup.list/v1", &folder::all(dir)?)?;
+    let found = folder::all(dir)?.into_iter().filter_map(|found| found.select(settings).ok());
+    show(settings, "kvctl.backup.list/v1", &found.collect::<Vec<_>>())?;
     Ok(Exit::Ok)
 }
 

@@ -2,6 +2,7 @@
 
 use super::manifest::{self, DIRECTORY_MODE, FILE_MODE, Manifest};
 use crate::cli::Which;
+use crate::config::Settings;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::time::{now_ms, rfc3339};
@@ -23,6 +24,23 @@ pub(super) struct Found {
     pub id: String,
     pub path: PathBuf,
     pub manifest: Manifest,
+}
+
+impl Found {
+    /// Narrows the backup to the keyspace that `--keyspace` names, if that option is given.
+    pub(super) fn select(mut self, settings: &Settings) -> Result<Self, Failure> {
+        if !settings.keyspace_typed {
+            return Ok(self);
+        }
+        self.manifest.keyspaces.retain(|kept| kept.policy.name == settings.keyspace);
+        if self.manifest.keyspaces.is_empty() {
+            let what = format!("backup {} has no keyspace {}", self.id, settings.keyspace);
+            return Err(
+                Failure::new(Exit::NotFound, "KEYSPACE_UNKNOWN", what).state("nothing was changed")
+            );
+        }
+        Ok(self)
+    }
 }
 
 /// A directory of backups that nobody else writes to meanwhile.

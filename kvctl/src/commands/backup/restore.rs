@@ -42,12 +42,14 @@ pub(super) async fn run(
             .why("--keyspace says in which")
             .state("nothing was changed"));
     }
-    let (found, bad) = verify::checked(folder::find(&which)?).await?;
+    let (found, bad) = verify::checked(folder::find(&which)?.select(settings)?).await?;
     if let Some(bad) = bad.first() {
         return Err(damaged(&found.path.join(&bad.file))
             .why(bad.problem.clone())
             .state("nothing was changed")
-            .advice("an earlier backup, with --backup"));
+            .advice(
+                "choose an earlier backup with --backup, or an intact keyspace with --keyspace",
+            ));
     }
     let view = connection.view().await?;
     let there = |name: &str| {
@@ -56,7 +58,7 @@ pub(super) async fn run(
     };
     let nodes = u32::try_from(view.nodes.len()).unwrap_or(u32::MAX);
     let mut restored = Vec::new();
-    for kept in wanted(settings, &found)? {
+    for kept in found.manifest.keyspaces.clone() {
         let into = into.clone().unwrap_or_else(|| kept.policy.name.clone());
         let made = there(&into).is_none().then(|| kept.policy.made(&into, nodes)).transpose()?;
         if let Some(keyspace) = there(&into).or(made.as_ref()) {
@@ -92,21 +94,6 @@ pub(super) async fn run(
     let done = exits.iter().filter(|exit| **exit == Exit::Ok).count() as u64;
     exits.retain(|exit| *exit != Exit::Ok);
     Ok(Exit::of_many(done, &exits))
-}
-
-/// All keyspaces of the backup, or the one that is typed.
-fn wanted(settings: &Settings, found: &Found) -> Result<Vec<Kept>, Failure> {
-    let mut kept = found.manifest.keyspaces.clone();
-    if settings.keyspace_typed {
-        kept.retain(|kept| kept.policy.name == settings.keyspace);
-    }
-    match kept.is_empty() {
-        true => {
-            let what = format!("backup {} has no keyspace {}", found.id, settings.keyspace);
-            Err(Failure::new(Exit::NotFound, "KEYSPACE_UNKNOWN", what).state("nothing was changed"))
-        }
-        false => Ok(kept),
-    }
 }
 
 /// Identifies the backup, its cluster and the destination. Cluster names need not be unique.

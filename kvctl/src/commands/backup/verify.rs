@@ -28,7 +28,7 @@ pub(super) struct Damaged {
 }
 
 pub(super) async fn run(settings: &Settings, which: Which) -> Result<Exit, Failure> {
-    let found = folder::find(&which)?;
+    let found = folder::find(&which)?.select(settings)?;
     let (found, damaged) = checked(found).await?;
     let files = found.manifest.files().count();
     let bytes = found.manifest.file_bytes();
