@@ -215,7 +215,25 @@ fn a_backup_that_may_lack_something_says_so() {
     assert_eq!((&made["complete"], &made["missing"][0]), (&false.into(), &"n3".into()));
     cluster.nodes[2].start();
     cluster.wait_until_up(0, &["n1", "n2", "n3"]);
+
+    ok(cluster.kvctl(&["put", "-k", "all", "k", "newer"]));
+    let verify = kvctl(&cluster, &format!("backup verify {at} -o json"));
+    exits(&verify, 11);
+    assert_eq!(json(&verify.stdout)["data"]["complete"], false);
+    for selection in ["", " -k all"] {
+        let restore = kvctl(&cluster, &format!("backup restore {at} --yes{selection}"));
+        exits(&restore, 8);
+        assert_contains(&restore.stderr, "--force=incomplete");
+    }
+    // Two replicas were enough to read all of this keyspace.
+    succeeds(&cluster, &format!("backup restore {at} --yes -k default"));
+    assert_stored(&cluster, "all", "k", &[("newer", 0)]);
+    succeeds(&cluster, &format!("backup verify {at} --force=incomplete"));
+    succeeds(&cluster, &format!("backup restore {at} --yes --force=incomplete"));
+    assert_stored(&cluster, "all", "k", &[("v", 0)]);
+
     ok(cluster.kvctl(&["backup", "create", at]));
+    succeeds(&cluster, &format!("backup verify {at}"));
 }
 
 #[test]

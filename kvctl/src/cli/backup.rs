@@ -1,7 +1,7 @@
 //! The grammar of backups.
 
 use super::{OnConflict, WriteQuorum};
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
 use std::path::PathBuf;
 
 #[derive(Debug, Subcommand)]
@@ -30,7 +30,7 @@ Examples:
         #[arg(value_name = "DIR")]
         dir: PathBuf,
     },
-    /// Read a backup and compare its checksums; exit 11 if it is damaged
+    /// Read a backup and compare its checksums; exit 11 if it is damaged or incomplete
     #[command(after_help = "Examples:\n  kvctl backup verify backups")]
     Verify(Which),
     /// Store what a backup holds, in the cluster it is of or in another
@@ -68,4 +68,14 @@ pub(crate) struct Which {
     /// As `backup list` names it [default: the newest]
     #[arg(long, value_name = "BACKUP")]
     pub backup: Option<String>,
+    /// Accept the backup although this check fails
+    #[arg(long, value_enum, value_name = "CHECK")]
+    pub force: Option<BackupCheck>,
+}
+
+/// A check that `--force` can override.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum BackupCheck {
+    /// Part of the data could not be read when the backup was created
+    Incomplete,
 }

@@ -24,6 +24,7 @@ use std::collections::HashMap;
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 /// Keys a page.
@@ -59,6 +60,7 @@ pub(super) async fn run(
             pace: &pace,
             new: new.path(),
             before: before.as_ref().and_then(|before| earlier(before, &policy)),
+            is_complete: AtomicBool::new(true),
         };
         let partitions = tokio::select! {
             partitions = copy.partitions(keyspace.partitions, &mut progress, &mut tally) => partitions,
@@ -67,7 +69,8 @@ pub(super) async fn run(
         if partitions.is_err() {
             progress.finish();
         }
-        manifest.keyspaces.push(Kept { policy, partitions: partitions? });
+        let complete = Some(copy.is_complete.into_inner());
+        manifest.keyspaces.push(Kept { policy, complete, partitions: partitions? });
     }
     let seconds = progress.finish().as_secs_f64();
     if let Some(missing) = pages.missing() {
@@ -124,6 +127,7 @@ struct Copying<'a> {
     pace: &'a Pace,
     new: &'a Path,
     before: Option<(&'a Path, &'a Kept)>,
+    is_complete: AtomicBool,
 }
 
 impl Copying<'_> {
@@ -192,6 +196,7 @@ impl Copying<'_> {
             let mut page = self.pages.page(self.settings, &wanted, &cursor).await?;
             tokio::time::sleep(self.pace.rest(asked.elapsed())).await;
             page.items.retain(|item| !item.siblings.is_empty());
+            self.is_complete.fetch_and(page.complete, Ordering::Relaxed);
             take(page.complete, page.items)?;
             if page.next.is_empty() {
                 return Ok(());
@@ -210,13 +215,19 @@ impl Copying<'_> {
         // What is damaged is told of, and the rest goes on: half a backup beats none.
         if let Some(failure) = siblings.iter().find_map(|it| verify(key, it).err()) {
             failure.report(self.settings.shape());
-            self.pages.lacks([]);
+            self.mark_incomplete();
             return Ok(());
         }
         self.file(file, part)?.key(key, siblings, context)?;
         part.keys += 1;
         part.value_bytes += siblings.iter().map(|it| it.value.len() as u64).sum::<u64>();
         Ok(())
+    }
+
+    /// Records that a key is missing from the backup.
+    fn mark_incomplete(&self) {
+        self.is_complete.store(false, Ordering::Relaxed);
+        self.pages.lacks([]);
     }
 
     fn file<'f>(
@@ -311,7 +322,7 @@ impl Copying<'_> {
         let status = proto::error::status(&detail);
         Failure::of_status(&status, &format!("get {}", key::show(key)))
             .report(self.settings.shape());
-        self.pages.lacks([]);
+        self.mark_incomplete();
         None
     }
 }

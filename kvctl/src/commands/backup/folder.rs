@@ -1,7 +1,8 @@
 //! Where backups are kept: a directory for each, named by the time it was made.
 
 use super::manifest::{self, DIRECTORY_MODE, FILE_MODE, Manifest};
-use crate::cli::Which;
+use crate::advice;
+use crate::cli::{BackupCheck, Which};
 use crate::config::Settings;
 use crate::error::Failure;
 use crate::exit::Exit;
@@ -39,7 +40,31 @@ impl Found {
                 Failure::new(Exit::NotFound, "KEYSPACE_UNKNOWN", what).state("nothing was changed")
             );
         }
+        if self.manifest.keyspaces.iter().all(|kept| kept.complete == Some(true)) {
+            self.manifest.complete = true;
+            self.manifest.missing.clear();
+        }
         Ok(self)
+    }
+
+    /// The error for an incomplete backup, unless the user has accepted that with `--force`.
+    pub(super) fn check_complete(&self, which: &Which, exit: Exit) -> Result<(), Failure> {
+        let Manifest { complete, missing, cluster, .. } = &self.manifest;
+        if *complete || which.force == Some(BackupCheck::Incomplete) {
+            return Ok(());
+        }
+        let mut why = "part of the data could not be read when the backup was created".to_owned();
+        if !missing.is_empty() {
+            why += &format!("; unavailable nodes: {}", missing.join(", "));
+        }
+        let advice =
+            "choose a complete backup with --backup, or accept that keys may be missing or stale";
+        let what = format!("backup {} of cluster {cluster} is incomplete", self.id);
+        Err(Failure::new(exit, "BACKUP_INCOMPLETE", what)
+            .why(why)
+            .state("nothing was changed")
+            .advice(format!("{advice}\n{}", advice::again("--force=incomplete")))
+            .field("missing", missing.clone().into()))
     }
 }
 
@@ -156,7 +181,7 @@ pub(super) fn all(folder: &Path) -> Result<Vec<Found>, Failure> {
 }
 
 /// The backup that is meant: one of a directory, or the directory itself.
-pub(super) fn find(Which { dir, backup }: &Which) -> Result<Found, Failure> {
+pub(super) fn find(Which { dir, backup, .. }: &Which) -> Result<Found, Failure> {
     if backup.is_none() && dir.join(manifest::NAME).is_file() {
         let id = dir.file_name().unwrap_or(dir.as_os_str()).to_string_lossy().into_owned();
         return Ok(Found { id, path: dir.clone(), manifest: Manifest::read(dir)? });
@@ -182,7 +207,7 @@ mod tests {
     use super::*;
 
     fn which(dir: &Path, backup: Option<&str>) -> Which {
-        Which { dir: dir.to_owned(), backup: backup.map(str::to_owned) }
+        Which { dir: dir.to_owned(), backup: backup.map(str::to_owned), force: None }
     }
 
     #[test]

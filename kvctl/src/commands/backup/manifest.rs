@@ -41,6 +41,8 @@ pub(super) struct Manifest {
 #[derive(Clone, Debug, Deserialize, PartialEq, Eq, Serialize)]
 pub(super) struct Kept {
     pub policy: Policy,
+    /// Whether the whole keyspace was read. If absent, only the flag of the whole backup is known.
+    pub complete: Option<bool>,
     /// Those that have keys.
     pub partitions: Vec<Part>,
 }
@@ -258,7 +260,11 @@ mod tests {
         for name in ["../x", "/etc/passwd", "a/b", "..", ""] {
             let file = Stored { name: name.to_owned(), bytes: 0, sha256: String::new() };
             let part = Part { files: vec![file], ..Part::default() };
-            let kept = Kept { policy: Policy::of(&Keyspace::default()), partitions: vec![part] };
+            let kept = Kept {
+                policy: Policy::of(&Keyspace::default()),
+                complete: None,
+                partitions: vec![part],
+            };
             let bad = Manifest { keyspaces: vec![kept], ..manifest.clone() };
             assert!(Manifest::parse(&text(&bad)).is_err(), "{name}");
         }

@@ -42,7 +42,9 @@ pub(super) async fn run(
             .why("--keyspace says in which")
             .state("nothing was changed"));
     }
-    let (found, bad) = verify::checked(folder::find(&which)?.select(settings)?).await?;
+    let found = folder::find(&which)?.select(settings)?;
+    found.check_complete(&which, Exit::Refused)?;
+    let (found, bad) = verify::checked(found).await?;
     if let Some(bad) = bad.first() {
         return Err(damaged(&found.path.join(&bad.file))
             .why(bad.problem.clone())
@@ -107,7 +109,7 @@ fn source(Found { id, manifest, .. }: &Found, view: &ClusterView) -> String {
 fn details(found: &Found, restored: &[Restored], on_conflict: OnConflict) -> Vec<String> {
     let mut details = Vec::new();
     if !found.manifest.complete {
-        details.push("  it may lack keys: some nodes were down when it was made".to_owned());
+        details.push("  the backup is incomplete: keys may be missing or stale".to_owned());
     }
     for Restored { kept, into, made } in restored {
         let keys = kept.keys();

@@ -18,6 +18,8 @@ pub(crate) struct Verified {
     files: usize,
     file_bytes: String,
     damaged: Vec<Damaged>,
+    /// Whether all data could be read when the backup was created.
+    complete: bool,
 }
 
 /// A file that is not as it was written.
@@ -30,6 +32,7 @@ pub(super) struct Damaged {
 pub(super) async fn run(settings: &Settings, which: Which) -> Result<Exit, Failure> {
     let found = folder::find(&which)?.select(settings)?;
     let (found, damaged) = checked(found).await?;
+    let (complete, accepted) = (found.manifest.complete, found.check_complete(&which, Exit::No));
     let files = found.manifest.files().count();
     let bytes = found.manifest.file_bytes();
     let mut table = Table::new(&["FILE", "PROBLEM"]);
@@ -45,7 +48,7 @@ pub(super) async fn run(settings: &Settings, which: Which) -> Result<Exit, Failu
         names: damaged.iter().map(|damaged| damaged.file.clone()).collect(),
         envelope: &Envelope::bare(
             "kvctl.backup.verify/v1",
-            Verified { backup: found.id, files, file_bytes: bytes.to_string(), damaged },
+            Verified { backup: found.id, files, file_bytes: bytes.to_string(), damaged, complete },
         ),
         heading: String::new(),
         table,
@@ -54,7 +57,7 @@ pub(super) async fn run(settings: &Settings, which: Which) -> Result<Exit, Failu
         answer.print(settings)?;
     }
     note(settings, &text);
-    Ok(exit)
+    accepted.map(|()| exit)
 }
 
 /// Reads every file of a backup.
