@@ -463,3 +463,34 @@ fn a_damaged_keyspace_does_not_block_an_intact_one() {
     assert_stored(&cluster, "other", "k", &[("new", 0)]);
     assert_eq!(succeeds(&cluster, &format!("backup list {at} -k absent -o name")), "");
 }
+
+#[test]
+fn a_damaged_manifest_blocks_neither_listing_nor_other_backups() {
+    let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
+    let at = dir.path().display();
+    succeeds(&cluster, "put k first");
+    let first = backup(&cluster, dir.path(), &[]);
+    let first = first.file_name().unwrap().to_str().unwrap();
+    succeeds(&cluster, "put k second");
+    let second = backup(&cluster, dir.path(), &[]);
+    succeeds(&cluster, "delete k");
+
+    fs::write(second.join("manifest.json"), "{").unwrap();
+    assert_eq!(succeeds(&cluster, &format!("backup list {at} -o name")).lines().count(), 2);
+    let verify = kvctl(&cluster, &format!("backup verify {at}"));
+    exits(&verify, 11);
+    assert_contains(&verify.stdout, "manifest.json");
+    succeeds(&cluster, &format!("backup restore {at} -k default --yes"));
+    assert_stored(&cluster, "default", "k", &[("second", 0)]);
+
+    for name in ["manifest.copy.json", "manifest.json"] {
+        fs::remove_file(second.join(name)).unwrap();
+        let list = kvctl(&cluster, &format!("backup list {at} -o name"));
+        exits(&list, 12);
+        assert_eq!(text(&list.stdout).trim(), first);
+        assert_contains(&list.stderr, second.to_str().unwrap());
+        exits(&kvctl(&cluster, &format!("backup restore {at} --yes")), 11);
+    }
+    succeeds(&cluster, &format!("backup restore {at} --backup {first} --yes"));
+    assert_stored(&cluster, "default", "k", &[("first", 0)]);
+}

@@ -89,9 +89,18 @@ pub(crate) async fn run(
 }
 
 fn list(settings: &Settings, dir: &Path) -> Result<Exit, Failure> {
-    let found = folder::all(dir)?.into_iter().filter_map(|found| found.select(settings).ok());
-    show(settings, "kvctl.backup.list/v1", &found.collect::<Vec<_>>())?;
-    Ok(Exit::Ok)
+    let (mut listed, mut unreadable) = (Vec::new(), Vec::new());
+    for found in folder::all(dir)? {
+        match found {
+            Ok(found) => {
+                found.warn_of_damaged_manifest(settings);
+                listed.extend(found.select(settings).ok());
+            }
+            Err(failure) => unreadable.push(failure.report(settings.shape())),
+        }
+    }
+    show(settings, "kvctl.backup.list/v1", &listed)?;
+    Ok(Exit::of_many(listed.len() as u64, &unreadable))
 }
 
 fn show(settings: &Settings, schema: &'static str, found: &[Found]) -> Result<(), Failure> {

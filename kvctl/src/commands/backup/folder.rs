@@ -1,11 +1,12 @@
 //! Where backups are kept: a directory for each, named by the time it was made.
 
-use super::manifest::{self, DIRECTORY_MODE, FILE_MODE, Manifest};
+use super::manifest::{self, DIRECTORY_MODE, Damaged, FILE_MODE, Manifest};
 use crate::advice;
 use crate::cli::{BackupCheck, Which};
 use crate::config::Settings;
 use crate::error::Failure;
 use crate::exit::Exit;
+use crate::output::note;
 use crate::time::{now_ms, rfc3339};
 use proto::shell::quoted;
 use std::fs::{self, DirBuilder, File, Permissions, TryLockError};
@@ -25,9 +26,23 @@ pub(super) struct Found {
     pub id: String,
     pub path: PathBuf,
     pub manifest: Manifest,
+    /// The copy of the manifest that was not used, if it is damaged.
+    pub damaged_manifest: Option<Damaged>,
 }
 
 impl Found {
+    fn read(id: String, path: PathBuf) -> Result<Self, Failure> {
+        let (manifest, damaged_manifest) = Manifest::read(&path)?;
+        Ok(Self { id, path, manifest, damaged_manifest })
+    }
+
+    pub(super) fn warn_of_damaged_manifest(&self, settings: &Settings) {
+        if let Some(Damaged { file, problem }) = &self.damaged_manifest {
+            let path = self.path.join(file);
+            note(settings, &format!("warning: ignoring damaged {}: {problem}", path.display()));
+        }
+    }
+
     /// Narrows the backup to the keyspace that `--keyspace` names, if that option is given.
     pub(super) fn select(mut self, settings: &Settings) -> Result<Self, Failure> {
         if !settings.keyspace_typed {
@@ -106,10 +121,10 @@ impl Folder {
     pub(super) fn newest(&self, cluster_id: &str) -> Result<Option<Found>, Failure> {
         for id in ids(&self.path)?.into_iter().rev() {
             let path = self.path.join(&id);
-            if let Ok(manifest) = Manifest::read(&path)
-                && manifest.cluster_id == cluster_id
+            if let Ok(found) = Found::read(id, path)
+                && found.manifest.cluster_id == cluster_id
             {
-                return Ok(Some(Found { id, path, manifest }));
+                return Ok(Some(found));
             }
         }
         Ok(None)
@@ -128,8 +143,10 @@ impl Folder {
     pub(super) fn finish(&self, new: TempDir, manifest: Manifest) -> Result<Found, Failure> {
         let failed = |error: io::Error| Failure::file(&self.path, &error);
         let text = crate::output::pretty(&manifest)?;
-        proto::file::write(&new.path().join(manifest::NAME), text.as_bytes(), FILE_MODE)
-            .map_err(failed)?;
+        for name in [manifest::NAME, manifest::COPY_NAME] {
+            proto::file::write(&new.path().join(name), text.as_bytes(), FILE_MODE)
+                .map_err(failed)?;
+        }
         File::open(new.path()).and_then(|folder| folder.sync_all()).map_err(failed)?;
         let id = id(manifest.made_at_ms);
         let path = self.path.join(&id);
@@ -137,14 +154,14 @@ impl Folder {
         // It is called otherwise now.
         let _ = new.keep();
         File::open(&self.path).and_then(|folder| folder.sync_all()).map_err(failed)?;
-        Ok(Found { id, path, manifest })
+        Ok(Found { id, path, manifest, damaged_manifest: None })
     }
 
     /// When a backup that begins now is made: later than every other, whatever the clock says.
     pub(super) fn now_ms(&self) -> Result<u64, Failure> {
         let mut now_ms = now_ms();
         if let Some(last) = ids(&self.path)?.last() {
-            let newest = Manifest::read(&self.path.join(last)).map_or(0, |it| it.made_at_ms);
+            let newest = Manifest::read(&self.path.join(last)).map_or(0, |(it, _)| it.made_at_ms);
             now_ms = now_ms.max(newest + 1);
         }
         Ok(now_ms)
@@ -156,6 +173,15 @@ fn id(made_at_ms: u64) -> String {
     rfc3339(made_at_ms).replace(':', "")
 }
 
+/// Whether a directory is a backup. One that has lost its manifest is recognized by its name, so
+/// that a restore does not fall back to an older backup unnoticed.
+fn is_backup(path: &Path) -> bool {
+    let shape = |name: &str| name.replace(|c: char| c.is_ascii_digit(), "0");
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    [manifest::NAME, manifest::COPY_NAME].iter().any(|file| path.join(file).is_file())
+        || (path.is_dir() && shape(&name) == shape(&id(0)))
+}
+
 /// The backups there are, the newest last.
 fn ids(folder: &Path) -> Result<Vec<String>, Failure> {
     let failed = |error: io::Error| Failure::file(folder, &error);
@@ -163,7 +189,7 @@ fn ids(folder: &Path) -> Result<Vec<String>, Failure> {
     for entry in fs::read_dir(folder).map_err(failed)? {
         let entry = entry.map_err(failed)?;
         let name = entry.file_name().to_string_lossy().into_owned();
-        if !name.starts_with('.') && entry.path().join(manifest::NAME).is_file() {
+        if !name.starts_with('.') && is_backup(&entry.path()) {
             ids.push(name);
         }
     }
@@ -171,20 +197,17 @@ fn ids(folder: &Path) -> Result<Vec<String>, Failure> {
     Ok(ids)
 }
 
-/// All backups in a directory, the newest last.
-pub(super) fn all(folder: &Path) -> Result<Vec<Found>, Failure> {
-    let found = ids(folder)?.into_iter().map(|id| {
-        let path = folder.join(&id);
-        Ok(Found { manifest: Manifest::read(&path)?, id, path })
-    });
-    found.collect()
+/// All backups in a directory, the newest last, each with the result of reading its manifest.
+pub(super) fn all(folder: &Path) -> Result<Vec<Result<Found, Failure>>, Failure> {
+    let read = |id: String| Found::read(id.clone(), folder.join(id));
+    Ok(ids(folder)?.into_iter().map(read).collect())
 }
 
 /// The backup that is meant: one of a directory, or the directory itself.
 pub(super) fn find(Which { dir, backup, .. }: &Which) -> Result<Found, Failure> {
-    if backup.is_none() && dir.join(manifest::NAME).is_file() {
+    if backup.is_none() && is_backup(dir) {
         let id = dir.file_name().unwrap_or(dir.as_os_str()).to_string_lossy().into_owned();
-        return Ok(Found { id, path: dir.clone(), manifest: Manifest::read(dir)? });
+        return Found::read(id, dir.clone());
     }
     let mut ids = ids(dir)?;
     if let Some(wanted) = backup {
@@ -199,7 +222,7 @@ pub(super) fn find(Which { dir, backup, .. }: &Which) -> Result<Found, Failure> 
         return Err(Failure::new(Exit::NotFound, "BACKUP_UNKNOWN", what).advice(list));
     };
     let path = dir.join(&id);
-    Ok(Found { manifest: Manifest::read(&path)?, id, path })
+    Found::read(id, path)
 }
 
 #[cfg(test)]

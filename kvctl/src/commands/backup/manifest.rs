@@ -4,6 +4,7 @@ use crate::error::Failure;
 use crate::exit::Exit;
 use crate::value::hex;
 use proto::v1::{Compression, Conflicts, Keyspace, Mode};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::fs::{self, File};
@@ -12,6 +13,9 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 pub(super) const NAME: &str = "manifest.json";
+
+/// An identical copy, because no keyspace can be restored without a manifest.
+pub(super) const COPY_NAME: &str = "manifest.copy.json";
 
 /// Rises when an older kvctl would misread what a newer one wrote.
 const FORMAT: u32 = 1;
@@ -81,6 +85,13 @@ pub(super) struct Stored {
     pub sha256: String,
 }
 
+/// A file that is not as it was written.
+#[derive(Clone, Debug, JsonSchema, Serialize)]
+pub(super) struct Damaged {
+    pub file: String,
+    pub problem: String,
+}
+
 impl Manifest {
     pub(super) fn new(cluster: String, cluster_id: String, made_at_ms: u64) -> Self {
         Self {
@@ -94,14 +105,30 @@ impl Manifest {
         }
     }
 
-    /// That of the backup in a directory.
-    pub(super) fn read(backup: &Path) -> Result<Self, Failure> {
-        let path = backup.join(NAME);
-        let bytes = fs::read(&path).map_err(|error| Failure::file(&path, &error))?;
-        Self::parse(&bytes).map_err(|why| {
-            let what = format!("{} cannot be used", path.display());
-            Failure::new(Exit::No, "BACKUP_DAMAGED", what).why(why)
-        })
+    /// Reads the manifest of the backup in a directory, or its copy if the manifest is unreadable.
+    /// Also returns which of the two is damaged, if either is.
+    pub(super) fn read(backup: &Path) -> Result<(Self, Option<Damaged>), Failure> {
+        let read = |name: &str| {
+            let bytes = fs::read(backup.join(name)).map_err(|error| error.to_string())?;
+            Self::parse(&bytes)
+        };
+        let damaged = |file: &str, problem| Some(Damaged { file: file.to_owned(), problem });
+        match (read(NAME), read(COPY_NAME)) {
+            (Ok(manifest), Ok(copy)) if manifest == copy => Ok((manifest, None)),
+            (Ok(manifest), Ok(_)) => {
+                Ok((manifest, damaged(COPY_NAME, format!("differs from {NAME}"))))
+            }
+            // Backups from earlier releases have no copy.
+            (Ok(manifest), Err(_)) if !backup.join(COPY_NAME).exists() => Ok((manifest, None)),
+            (Ok(manifest), Err(problem)) => Ok((manifest, damaged(COPY_NAME, problem))),
+            (Err(problem), Ok(copy)) => Ok((copy, damaged(NAME, problem))),
+            (Err(problem), Err(_)) => {
+                let what = format!("{} cannot be used", backup.join(NAME).display());
+                Err(Failure::new(Exit::No, "BACKUP_DAMAGED", what)
+                    .why(problem)
+                    .advice("choose another backup with --backup"))
+            }
+        }
     }
 
     fn parse(bytes: &[u8]) -> Result<Self, String> {

@@ -43,6 +43,7 @@ pub(super) async fn run(
             .state("nothing was changed"));
     }
     let found = folder::find(&which)?.select(settings)?;
+    found.warn_of_damaged_manifest(settings);
     found.check_complete(&which, Exit::Refused)?;
     let (found, bad) = verify::checked(found).await?;
     if let Some(bad) = bad.first() {

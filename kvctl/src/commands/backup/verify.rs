@@ -1,6 +1,7 @@
 //! `backup verify`: whether the files are still what was written.
 
 use super::folder::{self, Found};
+use super::manifest::Damaged;
 use crate::cli::Which;
 use crate::config::Settings;
 use crate::error::Failure;
@@ -22,27 +23,27 @@ pub(crate) struct Verified {
     complete: bool,
 }
 
-/// A file that is not as it was written.
-#[derive(Clone, Debug, JsonSchema, Serialize)]
-pub(super) struct Damaged {
-    pub file: String,
-    pub problem: String,
-}
-
 pub(super) async fn run(settings: &Settings, which: Which) -> Result<Exit, Failure> {
     let found = folder::find(&which)?.select(settings)?;
-    let (found, damaged) = checked(found).await?;
+    let (found, mut damaged) = checked(found).await?;
     let (complete, accepted) = (found.manifest.complete, found.check_complete(&which, Exit::No));
     let files = found.manifest.files().count();
     let bytes = found.manifest.file_bytes();
+    let text = match damaged.len() {
+        0 if found.damaged_manifest.is_some() => {
+            format!(
+                "{}: one copy of the manifest is damaged; all {files} data files are intact",
+                found.id
+            )
+        }
+        0 => format!("{}: {files} files, {}, all as they were written", found.id, size(bytes)),
+        bad => format!("{}: {bad} of {files} files are damaged", found.id),
+    };
+    damaged.extend(found.damaged_manifest);
     let mut table = Table::new(&["FILE", "PROBLEM"]);
     for Damaged { file, problem } in &damaged {
         table.row(vec![file.clone().into(), problem.clone().into()]);
     }
-    let text = match damaged.len() {
-        0 => format!("{}: {files} files, {}, all as they were written", found.id, size(bytes)),
-        bad => format!("{}: {bad} of {files} files are damaged", found.id),
-    };
     let exit = if damaged.is_empty() { Exit::Ok } else { Exit::No };
     let answer = Answer {
         names: damaged.iter().map(|damaged| damaged.file.clone()).collect(),
