@@ -494,3 +494,89 @@ fn a_damaged_manifest_blocks_neither_listing_nor_other_backups() {
     succeeds(&cluster, &format!("backup restore {at} --backup {first} --yes"));
     assert_stored(&cluster, "default", "k", &[("first", 0)]);
 }
+
+#[test]
+fn five_nodes_load_back_up_and_restore_every_kind_of_keyspace() {
+    const KEYS: usize = 40;
+    let (mut cluster, dir) = (Cluster::start(5), tempfile::tempdir().unwrap());
+    (0..5).for_each(|via| cluster.wait_until_up(via, &["n1", "n2", "n3", "n4", "n5"]));
+    let kinds = [
+        ("siblings", "--mode sloppy"),
+        ("strict", "--mode strict"),
+        ("newest", "--conflicts newest"),
+        ("strict-newest", "--mode strict --conflicts newest"),
+        ("linearizable", "--mode linearizable"),
+    ];
+    let features = [
+        ("plain", ""),
+        ("ttl", " --ttl 1h --compression lz4"),
+        ("max", " --ttl-max 3h --group-by / --compression zstd"),
+    ];
+    let keyspaces = kinds.iter().flat_map(|(kind, mode)| {
+        features.map(|(name, flags)| (format!("{kind}-{name}"), format!("{mode}{flags}")))
+    });
+    let keyspaces: Vec<(String, String)> = keyspaces.collect();
+    // Sorted keys and values, and the expiry of each.
+    let contents = |keyspace: &str| {
+        let dump = succeeds(&cluster, &format!("-k {keyspace} dump --timeout 60s"));
+        let entry = |line: &str| {
+            let row = json(line.as_bytes());
+            let at_ms = row["expires_at_ms"].as_u64().unwrap_or(0);
+            (format!("{} {}", row["key_b64"], row["value_b64"]), at_ms)
+        };
+        let mut entries: Vec<_> = dump.lines().map(entry).collect();
+        entries.sort();
+        entries.into_iter().unzip::<_, _, Vec<String>, Vec<u64>>()
+    };
+    let policy = |keyspace: &str| {
+        let list = succeeds(&cluster, "keyspaces list -o tsv");
+        let row = list.lines().find_map(|row| row.strip_prefix(&format!("{keyspace}\t")));
+        row.unwrap().to_owned()
+    };
+
+    let mut originals = Vec::new();
+    for (name, flags) in &keyspaces {
+        succeeds(&cluster, &format!("keyspaces create {name} {flags}"));
+        let has_max = flags.contains("--ttl-max");
+        let ttls = ["null", r#""2h""#, if has_max { r#""3h""# } else { r#""0""# }];
+        let row = |i: usize| {
+            let (group, value, ttl) = (i % 7, format!("value {i} ").repeat(20), ttls[i % 3]);
+            format!(r#"{{"key":"g{group}/k{i}","value":"{value}","ttl":{ttl}}}"#)
+        };
+        let rows: String = (0..KEYS).map(row).collect();
+        exits(&load(&cluster, &format!("-k {name} --timeout 60s"), &rows), 0);
+        assert_stored(&cluster, name, "g1/k1", &[("value 1 ".repeat(20), now_ms() + 2 * HOUR_MS)]);
+        if has_max {
+            succeeds(&cluster, &format!("-k {name} sadd set a b c"));
+            succeeds(&cluster, &format!("-k {name} srem set b"));
+        }
+        let original = contents(name);
+        assert_eq!(original.0.len(), KEYS + if has_max { 2 } else { 0 }, "{name}");
+        originals.push(original);
+    }
+    let made = backup(&cluster, dir.path(), &["--timeout", "60s"]);
+    succeeds(&cluster, &format!("backup verify {}", made.display()));
+    let restore = format!("backup restore {} --yes --timeout 60s", made.display());
+    for (name, _) in &keyspaces {
+        succeeds(&cluster, &format!("{restore} -k {name} --into {name}-copy"));
+        assert_eq!(policy(&format!("{name}-copy")), policy(name));
+        succeeds(&cluster, &format!("-k {name} delete g0/k0"));
+        succeeds(&cluster, &format!("-k {name} put g1/k1 changed"));
+    }
+    succeeds(&cluster, &restore);
+
+    for ((name, flags), (values, expiries)) in keyspaces.iter().zip(&originals) {
+        for keyspace in [name.clone(), format!("{name}-copy")] {
+            let restored = contents(&keyspace);
+            assert_eq!(&restored.0, values, "{keyspace}");
+            let drift_ms = restored.1.iter().zip(expiries).map(|(a, b)| a.abs_diff(*b)).max();
+            assert!(drift_ms < Some(DRIFT_MS), "{keyspace}: expiry moved by {drift_ms:?} ms");
+            if flags.contains("--group-by") {
+                assert_eq!(succeeds(&cluster, &format!("-k {keyspace} smembers set")), "a\nc\n");
+            }
+        }
+    }
+    for node in &mut cluster.nodes {
+        assert_eq!(node.has_ended(), None, "{}", node.name);
+    }
+}
