@@ -580,3 +580,25 @@ fn five_nodes_load_back_up_and_restore_every_kind_of_keyspace() {
         assert_eq!(node.has_ended(), None, "{}", node.name);
     }
 }
+
+/// The samples were written by release 6581be9 from a keyspace with `--ttl 1h`. The backup is
+/// incremental: `s/deleted` was removed and `s/added` created after the first one.
+#[test]
+fn dumps_and_backups_of_the_previous_release_still_load() {
+    let samples = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/backup/format-1");
+    let (cluster, made) = (Cluster::start(1), samples.join("backup"));
+    ok(cluster.kvctl(&["backup", "verify", made.to_str().unwrap()]));
+    ok(cluster.kvctl(&["backup", "restore", made.to_str().unwrap(), "--yes"]));
+    succeeds(&cluster, "keyspaces create loaded --n 1 --ttl 1h");
+    exits(
+        &load(&cluster, "-k loaded", &fs::read_to_string(samples.join("dump.jsonl")).unwrap()),
+        0,
+    );
+    for keyspace in ["sessions", "loaded"] {
+        assert_stored(&cluster, keyspace, "s/permanent", &[("v", 0)]);
+        assert_stored(&cluster, keyspace, "s/added", &[("v", 0)]);
+        assert_stored(&cluster, keyspace, "s/expiring", &[("v", 4_908_623_114_181)]);
+        assert_stored(&cluster, keyspace, "s/mixed", &[("a", 0), ("b", 4_908_623_114_218)]);
+        assert_eq!(stored(&cluster, keyspace, "s/deleted"), []);
+    }
+}
