@@ -95,7 +95,8 @@ fn shell(dir: &Path, port: &str, command: &str) -> String {
 }
 
 /// Pages with commands that are run, each against a cluster of its own: `kvd dev --nodes 3`.
-const RUN: [&str; 4] = ["README.md", "docs/applications.md", "docs/operating.md", "docs/tour.md"];
+const RUN: [&str; 5] =
+    ["README.md", "docs/applications.md", "docs/backups.md", "docs/operating.md", "docs/tour.md"];
 
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
@@ -178,6 +179,11 @@ fn every_command_of_the_tour_prints_what_it_says() {
 #[test]
 fn every_command_that_operators_can_try_prints_what_it_says() {
     run("docs/operating.md");
+}
+
+#[test]
+fn the_backup_example_prints_what_it_says() {
+    run("docs/backups.md");
 }
 
 #[test]

@@ -298,10 +298,13 @@ FILE is what dump prints, lines or an array of {\"key_b64\":â€¦,\"value_b64\":â€
 spreadsheets save it, whose first line names the columns: --key says which holds the keys, --value
 which the values. Without --value each value is the whole row as JSON.
 
-A key that has the file's value already is left as it is, so a load that was cut off can simply be
-repeated. Where a file names a key several times the last counts; only lines of one dump, with the
-same context and one after the other, are siblings. What fails is printed as JSONL on stdout, and
-the exit code is 12 if only some failed.
+A line may set \"ttl\" (such as \"30m\", or \"0\" for no expiry) or \"expires_at_ms\". Without either, a
+line with a context never expires, and any other line gets the keyspace's default TTL.
+
+A key that already has the same value and expiry is not rewritten, so an interrupted load can be
+repeated. If a key occurs several times, the last line wins; only consecutive lines with the same
+context are siblings. Failed keys are printed as JSONL on stdout, and the exit code is 12 if only
+some failed.
 
 Examples:
   kvctl load backup.jsonl
