@@ -286,5 +286,79 @@ fn http_is_spoken_over_tls_too_and_certificates_say_who_may_what() {
     assert_eq!(ask_as(true, "PUT", "/v1/kv/default/k"), 204);
     assert_eq!(ask_as(true, "GET", "/v1/kv/default/k"), 200);
     assert_eq!(ask_as(false, "GET", "/v1/kv/default/k"), 403);
+    assert_eq!(ask_as(false, "PUT", "/v1/kv/unknown/k"), 403, "a 404 would list the keyspaces");
     assert_eq!(ask_as(false, "GET", "/readyz"), 200, "probes show no certificate");
+}
+
+/// Sends a request under `/v1/kv/` to the first node.
+fn kv(cluster: &Cluster, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> Answer {
+    http(&cluster.nodes[0], method, &format!("/v1/kv/{path}"), headers, body.as_bytes())
+}
+
+#[test]
+fn a_rejected_request_stores_nothing() {
+    let cluster = Cluster::start(3);
+    ok(cluster.kvctl(&["keyspaces", "create", "locks", "--mode", "linearizable"]));
+    let etag = kv(&cluster, "PUT", "locks/k", &[], "1").header("etag").to_owned();
+    let put = r#"{"key":"k","value":"2"}"#;
+    let (with_get, too_many) = (format!(r#"{put}{{"key":"k"}}"#), r#"{"key":"k"}"#.repeat(1025));
+    for (method, path, header, body, status) in [
+        ("POST", "locks?r=x", None, &with_get[..], 400),
+        ("POST", "locks?r=4", None, &with_get, 400),
+        ("POST", "locks", None, &format!("{put}{too_many}"), 413),
+        ("POST", "locks", Some(("content-length", "20000000")), "", 413),
+        ("POST", "locks", Some(("if-none-match", "*")), put, 400),
+        ("POST", "locks/k?add=1", Some(("if-match", &etag[..])), "", 400),
+        ("POST", "locks/k?add=1", Some(("kvd-ttl", "1h")), "", 400),
+        ("POST", "locks/k?add=1", None, "5", 400),
+        ("PUT", "locks/k", Some(("content-range", "bytes 0-0/9")), "2", 400),
+        ("DELETE", "locks/k", Some(("kvd-ttl", "1h")), "", 400),
+    ] {
+        let response = kv(&cluster, method, path, &Vec::from_iter(header), body);
+        assert_eq!(response.status, status, "{method} {path} {header:?}");
+        assert_eq!(response.json()["outcome"], "not_applied");
+        assert_eq!(
+            kv(&cluster, "GET", "locks/k", &[], "").body,
+            b"1",
+            "{method} {path} {header:?}"
+        );
+    }
+}
+
+#[test]
+fn conditional_requests_accept_lists_wildcards_and_weak_tags() {
+    let cluster = Cluster::start(3);
+    ok(cluster.kvctl(&["keyspaces", "create", "locks", "--mode", "linearizable"]));
+    let send = |method, name, tags: &str| kv(&cluster, method, "locks/k", &[(name, tags)], "");
+    assert_eq!(send("PUT", "if-match", "*").status, 412);
+    let first = send("PUT", "if-none-match", "*").header("etag").to_owned();
+    let second = send("PUT", "if-match", "*").header("etag").to_owned();
+    let cached = send("GET", "if-none-match", &format!("{first}, W/{second}"));
+    assert_eq!((cached.status, cached.header("etag")), (304, &second[..]));
+    assert_eq!(send("GET", "if-none-match", &first).status, 200);
+    assert_eq!(send("GET", "if-match", &first).status, 412);
+    assert_eq!(send("PUT", "if-match", &format!("\"other\", {first}")).status, 412);
+    assert_eq!(send("PUT", "if-match", &format!("{first}, W/{second}")).status, 204);
+    assert_eq!(send("DELETE", "if-match", &format!("W/{second}")).status, 412);
+}
+
+#[test]
+fn a_delete_with_the_context_of_a_missing_key_keeps_later_values() {
+    let cluster = Cluster::start(3);
+    let missing = kv(&cluster, "GET", "default/k", &[], "");
+    assert_eq!(kv(&cluster, "PUT", "default/k?w=3", &[], "later").status, 204);
+    let context = [("kvd-context", missing.header("kvd-context"))];
+    assert_eq!(kv(&cluster, "DELETE", "default/k", &context, "").status, 204);
+    assert_eq!(kv(&cluster, "GET", "default/k", &[], "").body, b"later");
+}
+
+#[test]
+fn the_contract_has_the_key_limit_head_and_etags() {
+    let cluster = Cluster::blank(1);
+    let contract = http(&cluster.nodes[0], "GET", "/openapi.json", &[], b"").json();
+    let key = &contract["paths"]["/v1/kv/{keyspace}/{key}"];
+    assert_eq!(key["parameters"][1]["schema"]["maxLength"], proto::KEY_BYTES_MAX);
+    for (method, status) in [("get", "200"), ("head", "200"), ("put", "204"), ("delete", "204")] {
+        assert!(key[method]["responses"][status]["headers"]["ETag"].is_object(), "{method}");
+    }
 }

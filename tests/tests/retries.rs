@@ -2,9 +2,11 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use rustix::process::Signal;
+use std::io::Write;
+use std::time::SystemTime;
 use tests::eventually;
-use tests::http::{Answer, ask};
-use tests::process::{Cluster, ok, text};
+use tests::http::{self, Answer, ask};
+use tests::process::{Cluster, Node, ok, run, text};
 
 fn with_locks() -> Cluster {
     let cluster = Cluster::start(3);
@@ -21,6 +23,17 @@ fn post(cluster: &Cluster, via: usize, path: &str, headers: &[(&str, &str)]) -> 
     ask(&cluster.nodes[via].address, ("POST", &format!("/v1/kv/{path}")), headers, b"")
 }
 
+/// A request for a key of the keyspace `locks`.
+fn request(node: &Node, method: &str, key: &str, headers: &[(&str, &str)], body: &str) -> Answer {
+    let separator = if key.contains('?') { '&' } else { '?' };
+    let path = format!("/v1/kv/locks/{key}{separator}timeout=30s");
+    ask(&node.address, (method, &path), headers, body.as_bytes())
+}
+
+fn now_ms() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64
+}
+
 fn sum(answer: &Answer) -> u128 {
     assert_eq!(answer.status, 200, "{}", text(&answer.body));
     text(&answer.body).parse().unwrap()
@@ -34,7 +47,7 @@ fn a_register_knows_its_last_requests_and_never_repeats_an_older_one() {
         post(&cluster, number as usize % 3, "locks/n?add=1&timeout=30s", &headers)
     };
     (1..=200).for_each(|number| assert_eq!(sum(&add(number, "false")), number));
-    (137..=200).for_each(|number| assert_eq!(sum(&add(number, "true")), 200, "{number}"));
+    (137..=200).for_each(|number| assert_eq!(sum(&add(number, "true")), number));
     let forgotten = add(136, "true");
     assert_eq!((forgotten.status, forgotten.header("kvd-request-id")), (504, &id(136)[..]));
     assert_eq!(add(201, "yes").status, 400);
@@ -121,4 +134,128 @@ fn an_addition_tried_on_both_sides_of_a_cut_hides_no_other() {
     let parts = ask(&cluster.nodes[0].address, ("GET", "/v1/kv/one/n?r=2"), &[], b"");
     assert_eq!(parts.status, 409, "both parts are shown: {}", text(&parts.body));
     eventually("both parts to count", || (add(&cluster, 0, 0, 4) == 202).then_some(()));
+}
+
+#[test]
+fn only_one_put_with_the_context_of_a_missing_key_succeeds() {
+    let cluster = with_locks();
+    let [n1, n2, n3] = &cluster.nodes[..] else { unreachable!() };
+    let missing = request(n1, "GET", "k", &[], "");
+    assert_eq!(missing.status, 404);
+    for (key, context) in [("k", missing.header("kvd-context")), ("other", "kvc1.")] {
+        let put =
+            |node, value| request(node, "PUT", key, &[("kvd-context", context)], value).status;
+        assert_eq!((put(n2, "first"), put(n3, "second")), (204, 412), "{context}");
+        assert_eq!(request(n1, "GET", key, &[], "").body, b"first");
+    }
+}
+
+#[test]
+fn a_request_with_a_lower_id_is_applied_or_unknown_but_never_dropped() {
+    let cluster = with_locks();
+    let add = |key: &str, id: String| {
+        request(&cluster.nodes[0], "POST", &format!("{key}?add=1"), &[("kvd-request-id", &id)], "")
+    };
+    for count in 1..=20 {
+        let uuid_v7 = format!("0190a5c3-1f00-7abc-8000-{:012x}", 100 - count);
+        assert_eq!(sum(&add("uuids", uuid_v7)), count);
+    }
+    let sequence = |number: u8| add("sequence", format!("00000000000000aa{number:016x}"));
+    assert_eq!((sum(&sequence(5)), sequence(4).status, sum(&sequence(6))), (1, 504, 2));
+}
+
+#[test]
+fn a_delayed_attempt_has_no_effect_after_its_retry_was_answered() {
+    let cluster = with_locks();
+    let [n1, n2, _] = &cluster.nodes[..] else { unreachable!() };
+    let (delete, acquire) = (id(1), id(2));
+    // Each first attempt is in flight: the node has all of it but the last line.
+    let begin = |method: &str, key: &str, id: &str| {
+        let mut stream = http::connect(&n1.address);
+        let condition = if method == "PUT" { "if-none-match: *\r\n" } else { "" };
+        let head = format!(
+            "{method} /v1/kv/locks/{key}?timeout=30s HTTP/1.1\r\nhost: kvd\r\nconnection: close\r\n\
+             content-length: 0\r\nkvd-request-id: {id}\r\n{condition}"
+        );
+        stream.write_all(head.as_bytes()).unwrap();
+        move || http::say(&mut stream, b"\r\n", false).status
+    };
+    let mut delayed = begin("DELETE", "k", &delete);
+    assert_eq!(request(n2, "DELETE", "k", &[("kvd-request-id", &delete)], "").status, 204);
+    assert_eq!(request(n2, "PUT", "k", &[], "later").status, 204);
+    assert_eq!(delayed(), 204);
+    assert_eq!(request(n2, "GET", "k", &[], "").body, b"later");
+
+    let mut delayed = begin("PUT", "k", &acquire);
+    let retry = [("if-none-match", "*"), ("kvd-request-id", &acquire), ("kvd-retry", "true")];
+    assert_eq!(request(n2, "PUT", "k", &retry, "").status, 412);
+    (0..80).for_each(|_| assert_eq!(request(n2, "PUT", "k", &retry[..1], "x").status, 412));
+    assert_eq!(request(n2, "DELETE", "k", &[], "").status, 204);
+    assert_eq!((delayed(), request(n2, "GET", "k", &[], "").status), (412, 404));
+}
+
+#[test]
+fn a_retry_after_tombstone_collection_is_not_applied_again() {
+    let cluster = Cluster::start_with(3, |node| node.env.push(("KVD_GC_AFTER", "1s".into())));
+    ok(cluster.kvctl(&["keyspaces", "create", "locks", "--mode", "linearizable"]));
+    let node = &cluster.nodes[0];
+    let retry = [("kvd-request-id", &id(1)[..]), ("kvd-retry", "true")];
+    assert_eq!(request(node, "PUT", "k", &retry[..1], "v").status, 204);
+    assert_eq!(request(node, "DELETE", "k", &[], "").status, 204);
+    let is_collected = |on: &Node| cluster.copy_in("locks", 0, &on.name, b"k").copies.is_empty();
+    eventually("the tombstone to be collected", || {
+        cluster.nodes.iter().all(is_collected).then_some(())
+    });
+    let unknown = request(node, "PUT", "k", &retry, "v");
+    assert_eq!((unknown.status, request(node, "GET", "k", &[], "").status), (504, 404));
+    // The context of a 504 keeps an unconditional write unconditional.
+    assert_eq!(request(node, "PUT", "k", &[], "other").status, 204);
+    let context = [("kvd-context", unknown.header("kvd-context"))];
+    assert_eq!(request(node, "PUT", "k", &context, "v").status, 204);
+}
+
+#[test]
+fn an_expiry_counts_from_its_own_write() {
+    let cluster = with_locks();
+    let node = &cluster.nodes[0];
+    for _ in 0..3 {
+        let previous_ms = now_ms();
+        let sent_ms =
+            eventually("the clock to advance", || Some(now_ms()).filter(|it| *it > previous_ms));
+        assert_eq!(request(node, "PUT", "k", &[("kvd-ttl", "1h")], "v").status, 204);
+        let get = request(node, "GET", "k", &[], "");
+        let written_ms = get.header("kvd-expires-at-ms").parse::<u64>().unwrap() - 3_600_000;
+        assert!((sent_ms..=now_ms()).contains(&written_ms), "sent {sent_ms}, written {written_ms}");
+    }
+}
+
+#[test]
+fn a_linearizable_keyspace_honours_its_ttl_and_quorum_options() {
+    let mut cluster = Cluster::start(3);
+    ok(cluster.kvctl(&["keyspaces", "create", "locks", "--mode", "linearizable", "--ttl", "1h"]));
+    assert_eq!(sum(&request(&cluster.nodes[0], "POST", "n?add=1", &[], "")), 1);
+    assert_ne!(request(&cluster.nodes[0], "GET", "n", &[], "").header("kvd-expires-at-ms"), "");
+    cluster.nodes[2].kill();
+    cluster.wait_until_up(0, &["n1", "n2"]);
+    let status = |method, key| request(&cluster.nodes[0], method, key, &[], "").status;
+    assert_eq!(
+        [status("PUT", "k?w=3"), status("GET", "k?r=3"), status("GET", "k")],
+        [503, 503, 404]
+    );
+    assert_eq!([status("PUT", "k?w=4"), status("PUT", "k?strict=false")], [400, 400]);
+    assert_eq!([status("PUT", "k?w=1"), status("GET", "k?r=1")], [204, 200]);
+}
+
+#[test]
+fn kvctl_puts_a_key_whose_replicas_are_all_down() {
+    let mut cluster = Cluster::start(2);
+    ok(cluster.kvctl(&["keyspaces", "create", "one", "--n", "1"]));
+    cluster.nodes[1].kill();
+    cluster.wait_until_up(0, &["n1"]);
+    let kvctl = |args: &[&str]| run(cluster.kvctl_via(0, &[&["-k", "one"], args].concat()));
+    let is_unreadable = |key: &String| kvctl(&["get", key]).status.code() == Some(5);
+    let key = (0..).map(|number| format!("k{number}")).find(is_unreadable).unwrap();
+    assert_eq!(kvctl(&["put", &key, "v", "--strict"]).status.code(), Some(5));
+    assert_eq!(kvctl(&["put", &key, "v"]).status.code(), Some(0));
+    assert_eq!(kvctl(&["get", &key]).stdout, b"v");
 }

@@ -3,7 +3,7 @@
 use crate::cli::Delete;
 use crate::commands::get::not_found;
 use crate::commands::put::{
-    condition, current, given_context, replaceable, report, request_id, strict,
+    TRIES_MAX, condition, current, given_context, replaceable, report, request_id, strict,
 };
 use crate::config::Settings;
 use crate::connection::{Connection, Kind, server_ms, timed};
@@ -55,7 +55,25 @@ pub(crate) async fn run(
     Ok(Exit::of_many(done, &failed))
 }
 
+/// In a linearizable keyspace the context that is read first acts as a condition. The user asked for none,
+/// so a concurrent write causes another attempt.
 async fn one(
+    settings: &Settings,
+    connection: &Connection,
+    args: &Delete,
+    key: &Bytes,
+    given: Option<Bytes>,
+) -> Result<(), Failure> {
+    for _ in 1..TRIES_MAX {
+        match attempt(settings, connection, args, key, given.clone()).await {
+            Err(failure) if given.is_none() && failure.code() == "CONDITION_FAILED" => {}
+            outcome => return outcome,
+        }
+    }
+    attempt(settings, connection, args, key, given).await
+}
+
+async fn attempt(
     settings: &Settings,
     connection: &Connection,
     args: &Delete,

@@ -151,7 +151,7 @@ impl How {
     /// that are written, and a restore must fail before it changes its first keyspace.
     pub(super) fn check(&self, keyspace: &Keyspace) -> Result<(), Failure> {
         let (name, is_linearizable) = (&keyspace.name, keyspace.mode() == Mode::Linearizable);
-        let w_max = if is_linearizable { keyspace.w } else { keyspace.n };
+        let w_max = keyspace.n;
         let failure = match self.quorum.w {
             Some(w) if !(1..=w_max).contains(&w) => {
                 let what = format!("--w {w} is invalid for keyspace {name}");
@@ -421,7 +421,8 @@ impl Loader<'_> {
     async fn look(&self, key: &Bytes) -> Result<(GetReply, bool), Failure> {
         let (reply, proven) = self.read(key).await?;
         // A linearizable read only returns what a majority holds, but does not list the replicas.
-        Ok((reply, proven || self.target.is_linearizable()))
+        let is_majority = self.target.is_linearizable() && self.proof.w <= self.target.keyspace.w;
+        Ok((reply, proven || is_majority))
     }
 
     async fn read(&self, key: &Bytes) -> Result<(GetReply, bool), Failure> {

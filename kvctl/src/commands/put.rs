@@ -17,7 +17,7 @@ use std::io::{self, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// What is there is looked at so often, at most, if others replace it each time.
-const TRIES_MAX: u32 = 100;
+pub(super) const TRIES_MAX: u32 = 100;
 
 /// What a put did, as scripts read it.
 #[derive(Debug, JsonSchema, Serialize)]
@@ -83,11 +83,16 @@ pub(crate) async fn run(
     let reply = loop {
         let context = match &given {
             Some(context) => context.clone(),
-            None => {
-                let current = current(settings, connection, &key).await?.reply;
-                replaceable(&key, &current, args.causality.resolve, "put")?;
-                current.context
-            }
+            None => match current(settings, connection, &key).await {
+                Ok(Current { reply, .. }) => {
+                    replaceable(&key, &reply, args.causality.resolve, "put")?;
+                    reply.context
+                }
+                // With all replicas down, fallbacks accept a write but cannot serve a read. Values
+                // that the put has not seen remain as siblings.
+                Err(failure) if failure.code() == "QUORUM_UNMET" => Bytes::new(),
+                Err(failure) => return Err(failure),
+            },
         };
         let write = Writing::new(&key, (bytes.clone(), context), args.ttl)?;
         let write = Writing { only_if, explain: args.explain, ..write };

@@ -84,7 +84,13 @@ impl<'a> Client<'a> {
         (!self.shared.is_over.load(Ordering::Relaxed)).then_some(requests / REQUESTS_PER_KEY)
     }
 
-    fn request(&mut self, method: &str, path: &str, header: Option<(&str, &str)>, body: &str) -> Exchange {
+    fn request(
+        &mut self,
+        method: &str,
+        path: &str,
+        header: Option<(&str, &str)>,
+        body: &str,
+    ) -> Exchange {
         self.sequence += 1;
         let id = match self.rng.percent(50) {
             true => format!("{:016x}{:016x}", self.id, self.sequence),
@@ -126,12 +132,15 @@ impl<'a> Client<'a> {
                 (0 | 1, _) => ("GET", None, None),
                 (2, _) => ("DELETE", None, None),
                 (3, _) => ("PUT", Some(("if-none-match", "*")), Some(None)),
-                (4, Some((_, read, tag))) => ("PUT", Some(("if-match", &tag[..])), Some(Some(*read))),
+                (4, Some((_, read, tag))) => {
+                    ("PUT", Some(("if-match", &tag[..])), Some(Some(*read)))
+                }
                 _ => ("PUT", None, None),
             };
             let body = if method == "PUT" { value.to_string() } else { String::new() };
             let exchange = self.request(method, &path, header, &body);
-            let (if_applied, left) = (expected.map_or(Found::Whatever, Found::This), body.parse().ok());
+            let (if_applied, left) =
+                (expected.map_or(Found::Whatever, Found::This), body.parse().ok());
             let (found, left) = match &exchange.answer {
                 None if exchange.may_be_applied && method != "GET" => (if_applied, Some(left)),
                 None => continue,
@@ -222,7 +231,9 @@ fn histories_under_faults_keep_the_documented_guarantees() {
     });
 }
 
-fn join_all<T>(threads: impl IntoIterator<Item = std::thread::ScopedJoinHandle<'_, Vec<T>>>) -> Vec<T> {
+fn join_all<'a, T>(
+    threads: impl IntoIterator<Item = std::thread::ScopedJoinHandle<'a, Vec<T>>>,
+) -> Vec<T> {
     threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
 }
 
@@ -236,7 +247,7 @@ fn start_loads(cluster: &Cluster, seed: u64) -> Vec<Load> {
     ] {
         ok(cluster.kvctl(&[&["keyspaces", "create"], args].concat()));
     }
-    ok(cluster.kvctl(&["wait", "--settled"]));
+    ok(cluster.kvctl(&["check", "--require", "no-ops", "--wait"]));
     let load = |(offset, keyspace): (u64, &str)| {
         let options = Options {
             seed: seed + offset,
@@ -258,7 +269,9 @@ fn start_loads(cluster: &Cluster, seed: u64) -> Vec<Load> {
 fn inject(fault: Fault, (net, cluster): (&Net, &mut Cluster), rng: &mut Rng, shared: &Shared) {
     let let_clients_run = || {
         let enough = shared.requests.load(Ordering::Relaxed) + REQUESTS_PER_PHASE;
-        eventually("clients to run", || (shared.requests.load(Ordering::Relaxed) >= enough).then_some(()));
+        eventually("clients to run", || {
+            (shared.requests.load(Ordering::Relaxed) >= enough).then_some(())
+        });
     };
     let one = rng.below(NODES.len());
     let other = (one + 1 + rng.below(NODES.len() - 1)) % NODES.len();
@@ -287,7 +300,8 @@ fn check_registers(steps: &[(usize, Step)]) {
     eprintln!("{} register requests, {writes} acknowledged writes", steps.len());
     assert!(writes >= 20, "too few writes succeeded");
     for key in steps.iter().map(|(key, _)| *key).collect::<BTreeSet<_>>() {
-        let of_key: Vec<Step> = steps.iter().filter(|it| it.0 == key).map(|it| it.1.clone()).collect();
+        let of_key: Vec<Step> =
+            steps.iter().filter(|it| it.0 == key).map(|it| it.1.clone()).collect();
         if let Err(stuck) = one_order(&of_key) {
             panic!("register {key} is not linearizable at {stuck:#?}\nhistory: {of_key:?}");
         }

@@ -45,7 +45,8 @@ impl Generator<'_> {
             if !planned.is_complete() && self.rng.percent(40) {
                 let candidates: Vec<Step> = (0..30).map(|_| self.any_step()).collect();
                 let gain = |step: &Step| planned.gain(self.keyspace, step);
-                if let Some(best) = candidates.into_iter().filter(|it| gain(it) > 0).max_by_key(gain)
+                if let Some(best) =
+                    candidates.into_iter().filter(|it| gain(it) > 0).max_by_key(gain)
                 {
                     planned.record(self.keyspace, &best, None);
                     return best;
@@ -92,7 +93,9 @@ impl Generator<'_> {
             let percent = match op {
                 Op::Resend | Op::Collect => 0,
                 _ if !transport.can_send(op, option) => 0,
-                _ if !self.spec.accepts(op, option, transport, self.keyspace.kind) => invalid_percent,
+                _ if !self.spec.accepts(op, option, transport, self.keyspace.kind) => {
+                    invalid_percent
+                }
                 _ if option == Opt::RequestId => 60,
                 _ => 25,
             };

@@ -6,8 +6,7 @@
 use crate::request::{Action, Condition, Context, Request, Response, Seen, Status, Value, WriteId};
 use crate::spec::Spec;
 use crate::step::{
-    ForeignHeader, GC_AFTER_MS, Keyspace, Kind, MAX_TTL_MS, Op, SHORT_TTL_MS,
-    Transport, TtlPolicy,
+    ForeignHeader, GC_AFTER_MS, Keyspace, Kind, MAX_TTL_MS, Op, SHORT_TTL_MS, Transport, TtlPolicy,
 };
 use bytes::Bytes;
 use std::ops::RangeInclusive;
@@ -232,7 +231,8 @@ impl State {
         let may_skip = call.request.transport == Transport::Kvctl
             && (call.request.w.is_some() || call.request.strict.is_some());
         let skipped = valid.iter().any(|(_, next)| may_skip && next.values == self.values);
-        let rejected = (Expected { status: Status::Rejected(codes), ..Expected::default() }, self.clone());
+        let rejected =
+            (Expected { status: Status::Rejected(codes), ..Expected::default() }, self.clone());
         skipped.then(|| self.unchanged()).into_iter().chain([rejected]).collect()
     }
 
@@ -294,7 +294,7 @@ impl State {
     fn change_member(&self, call: &Call) -> Vec<Transition> {
         match call.action() {
             Action::AddMember if self.values.iter().any(|it| !it.bytes.is_empty()) => {
-                vec![self.refused("HAS_VALUE")]
+                vec![self.refused("VALUE_EXISTS")]
             }
             Action::AddMember => {
                 let added = self.replaced(call, vec![call.version(&Bytes::new(), call.ttl_ms())]);
@@ -314,7 +314,8 @@ impl State {
         let version = |(offset, (bytes, at_ms)): (usize, &(Bytes, u64))| Version {
             write: call.write + offset,
             expires_at_ms: if *at_ms == 0 { 0..=0 } else { *at_ms..=at_ms + drift_ms },
-            ttl_ms: at_ms.saturating_sub(*call.times.end())..=at_ms.saturating_sub(*call.times.start()),
+            ttl_ms: at_ms.saturating_sub(*call.times.end())
+                ..=at_ms.saturating_sub(*call.times.start()),
             may_be_kept: true,
             ..call.version(bytes, 0)
         };
@@ -333,7 +334,9 @@ impl State {
             _ if call.keyspace.kind == Kind::Newest => self.seen(),
             None => self.seen(),
             Some(empty)
-                if empty.bytes.is_empty() && !is_put && call.request.transport != Transport::Http =>
+                if empty.bytes.is_empty()
+                    && !is_put
+                    && call.request.transport != Transport::Http =>
             {
                 // A blind delete removes everything, but its client has still seen nothing.
                 let (expected, next) = self.replaced(call, Vec::new());

@@ -138,7 +138,7 @@ pub(crate) struct Response {
     /// The number of values after a write; HTTP reports 0 as 1.
     pub(crate) siblings: Option<u64>,
     pub(crate) context: Option<Bytes>,
-    /// The text of an error, for the failure report.
+    #[expect(dead_code, reason = "the failure report prints it through Debug")]
     pub(crate) message: String,
 }
 

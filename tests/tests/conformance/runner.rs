@@ -40,10 +40,8 @@ impl Runner<'_> {
     pub(crate) fn shrink(&mut self, steps: &[Step], (at, mut why): (usize, String)) -> String {
         let (mut steps, until) = (steps[..=at].to_vec(), Instant::now() + SHRINK_FOR);
         let mut skipped = 0;
-        while let Some(candidate) = simplifications(&steps).nth(skipped) {
-            if Instant::now() > until {
-                break;
-            }
+        while Instant::now() < until {
+            let Some(candidate) = simplifications(&steps).nth(skipped) else { break };
             match self.run(&candidate) {
                 Ok(_) => skipped += 1,
                 Err((at, now)) => (steps, why, skipped) = (candidate[..=at].to_vec(), now, 0),
@@ -59,7 +57,8 @@ fn simplifications(steps: &[Step]) -> impl Iterator<Item = Vec<Step>> {
     let last = steps.len() - 1;
     let sizes = [16, 8, 4, 2, 1].into_iter().filter(move |size| *size <= last);
     let ranges = sizes.flat_map(move |size| (0..last).step_by(size).map(move |at| (at, size)));
-    let shorter = ranges.map(move |(at, size)| [&steps[..at], &steps[last.min(at + size)..]].concat());
+    let shorter =
+        ranges.map(move |(at, size)| [&steps[..at], &steps[last.min(at + size)..]].concat());
     let settings = (0..=last).flat_map(|at| (0..steps[at].settings.len()).map(move |it| (at, it)));
     shorter.chain(settings.map(|(at, setting)| {
         let mut simpler = steps.to_vec();
@@ -113,7 +112,8 @@ impl<'a> Sequence<'a> {
         let request = match step.op {
             Op::Collect => {
                 if !self.keys[step.key].states[0].has_value() {
-                    let (name, nodes) = (key_name(&self.group, step.key), &self.keys[step.key].nodes);
+                    let (name, nodes) =
+                        (key_name(&self.group, step.key), &self.keys[step.key].nodes);
                     self.clients.await_collection(&self.keyspace.name, &name, &nodes[..3]);
                 }
                 None
@@ -153,7 +153,10 @@ impl<'a> Sequence<'a> {
         for (index, response) in responses.iter().enumerate() {
             self.serial += 1;
             let (spec, keyspace, write) = (self.spec, self.keyspace, self.serial * IDS_PER_ITEM);
-            self.check(&Call { spec, keyspace, request, index, write, times: times.clone() }, response)?;
+            self.check(
+                &Call { spec, keyspace, request, index, write, times: times.clone() },
+                response,
+            )?;
         }
         let has_succeeded = responses.iter().all(|response| response.status == Status::Ok);
         let snapshot = || before.iter().map(State::snapshot).collect();
@@ -189,7 +192,10 @@ impl<'a> Sequence<'a> {
             }
         }
         if states.is_empty() {
-            return Err(format!("item {}: got {response:?}\npermitted: {permitted:#?}", call.index));
+            return Err(format!(
+                "item {}: got {response:?}\npermitted: {permitted:#?}",
+                call.index
+            ));
         }
         key.states = states;
         meanings.dedup();
@@ -262,7 +268,9 @@ impl<'a> Sequence<'a> {
         let one = |action| vec![Item { key, action }];
         let restore = |snapshot: &Snapshot| {
             let saved = snapshot.iter().enumerate().filter(|(_, values)| !values.is_empty());
-            saved.map(|(key, values)| Item { key, action: Action::Restore(values.clone()) }).collect()
+            saved
+                .map(|(key, values)| Item { key, action: Action::Restore(values.clone()) })
+                .collect()
         };
         match step.op {
             Op::Get | Op::Head => one(Action::Read),
@@ -275,7 +283,11 @@ impl<'a> Sequence<'a> {
             Op::Batch => {
                 let second = Action::Put(format!("second {}", self.serial).into());
                 let second = Item { key: (key + step.variant) % KEYS, action: second };
-                vec![Item { key, action: Action::Put(value) }, second, Item { key, action: Action::Read }]
+                vec![
+                    Item { key, action: Action::Put(value) },
+                    second,
+                    Item { key, action: Action::Read },
+                ]
             }
             Op::Load if reloads => restore(&self.dump.as_ref().unwrap().1),
             Op::Load => one(Action::Load(value)),

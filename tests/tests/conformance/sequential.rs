@@ -32,7 +32,7 @@ fn every_response_matches_the_reference_model() {
     let gc_after = format!("{}s", GC_AFTER_MS / 1000);
     let cluster = Cluster::start_with(5, |node| node.env.push(("KVD_GC_AFTER", gc_after.clone())));
     keyspaces.iter().for_each(|keyspace| _ = ok(cluster.kvctl(&keyspace.create_args())));
-    ok(cluster.kvctl(&["wait", "--settled"]));
+    ok(cluster.kvctl(&["check", "--require", "no-ops", "--wait"]));
     let untested = Coverage::required(&spec, &keyspaces);
     let size = untested.size();
     let progress = Mutex::new(Progress {

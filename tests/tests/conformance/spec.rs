@@ -17,7 +17,10 @@ impl Spec {
         let page = tests::sources::read("docs/semantics.md");
         let operations = table(&page, "## Operations by keyspace kind");
         let options = table(&page, "## Options by operation");
-        assert_eq!(operations.len(), Op::SPECIFIED.len() * (Kind::ALL.len() + Transport::ALL.len()));
+        assert_eq!(
+            operations.len(),
+            Op::SPECIFIED.len() * (Kind::ALL.len() + Transport::ALL.len())
+        );
         assert_eq!(options.len(), Op::SPECIFIED.len() * Opt::ALL.len());
         Self { operations, options }
     }

@@ -178,8 +178,15 @@ pub(crate) enum Opt {
 }
 
 impl Opt {
-    pub(crate) const ALL: [Self; 7] =
-        [Self::Context, Self::Condition, Self::Ttl, Self::RequestId, Self::R, Self::W, Self::Strict];
+    pub(crate) const ALL: [Self; 7] = [
+        Self::Context,
+        Self::Condition,
+        Self::Ttl,
+        Self::RequestId,
+        Self::R,
+        Self::W,
+        Self::Strict,
+    ];
 
     pub(crate) fn name(self) -> &'static str {
         ["context", "condition", "TTL", "request ID", "r", "w", "strict"][self as usize]

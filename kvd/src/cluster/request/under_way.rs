@@ -160,7 +160,9 @@ impl Put {
                 Ok(next) => steps = next,
                 Err(unmet) => {
                     self.finish_behind_the_answer();
-                    return Err(unmet);
+                    // The write is stored here, whatever ended it.
+                    let is_unknown = unmet.outcome() == Outcome::Unknown;
+                    return Err(if is_unknown { unmet } else { errors::in_doubt(unmet) });
                 }
             }
         }

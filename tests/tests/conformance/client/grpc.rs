@@ -17,13 +17,15 @@ pub(super) async fn send(client: &Client, request: &Request) -> Result<Vec<Respo
         (Op::List, _) => return list(client, request).await,
         (_, Action::Read) => {
             let (r, without_values) = (request.r, request.op == Op::Head);
-            let get = v1::GetRequest { keyspace, key, r, timeout_ms, without_values, explain: false };
+            let get =
+                v1::GetRequest { keyspace, key, r, timeout_ms, without_values, explain: false };
             let reply = kv.get(get).await.map(tonic::Response::into_inner);
             reply.map(|reply| read(reply.siblings, reply.context, !without_values))
         }
         (_, Action::Put(_)) => kv.put(put).await.map(|reply| written(reply.into_inner())),
         (_, Action::Delete) => {
-            let v1::PutRequest { context, w, strict, request_id, replace, only_if, retry, .. } = put;
+            let v1::PutRequest { context, w, strict, request_id, replace, only_if, retry, .. } =
+                put;
             let delete = v1::DeleteRequest {
                 keyspace,
                 key,
@@ -135,7 +137,9 @@ async fn list(client: &Client, request: &Request) -> Result<Vec<Response>, Strin
             return Err(format!("incomplete, empty or oversized page: {page:?}"));
         }
         let key = |item: &v1::ScanItem| tests::process::text(&item.key);
-        listed.extend(page.items.into_iter().map(|it| (key(&it), read(it.siblings, it.context, true))));
+        listed.extend(
+            page.items.into_iter().map(|it| (key(&it), read(it.siblings, it.context, true))),
+        );
         if page.next.is_empty() {
             return request.by_key(listed);
         }

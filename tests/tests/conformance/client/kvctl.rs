@@ -120,7 +120,8 @@ fn succeeded(request: &Request, output: &Output) -> Result<Vec<Response>, String
         }
         Op::Dump => {
             let keys = documents.chunk_by(|a, b| json_key(a) == json_key(b));
-            return request.by_key(keys.map(|lines| (json_key(&lines[0]), dumped(lines))).collect());
+            return request
+                .by_key(keys.map(|lines| (json_key(&lines[0]), dumped(lines))).collect());
         }
         Op::Put | Op::Delete | Op::Touch => Response {
             revision: Some(json_number(&first["revision"]).unwrap_or(0)),
@@ -172,9 +173,13 @@ fn of_error(output: &Output) -> Result<Response, String> {
         let start = stream.find('{')?;
         serde_json::Deserializer::from_str(&stream[start..]).into_iter::<Json>().next()?.ok()
     });
-    let error = documents.iter().flatten().map(|it| &it["error"]).find(|it| it.is_object());
-    let error = error.ok_or_else(|| format!("{}: {printed}", output.status))?;
-    let field = |name: &str| error[name].as_str().unwrap_or_default();
-    let has_status = |(_, _, exit)| [Some(exit), Some(PARTIAL_FAILURE)].contains(&output.status.code());
-    failed((field("code"), field("outcome")), format!("{}: {printed}", output.status), has_status)
+    let error = documents.iter().flatten().find_map(|document| match &document["error"] {
+        Json::String(code) => Some((code.as_str(), document)),
+        error => Some((error["code"].as_str()?, error)),
+    });
+    let (code, error) = error.ok_or_else(|| format!("{}: {printed}", output.status))?;
+    let outcome = error["outcome"].as_str().unwrap_or_default();
+    let has_status =
+        |(_, _, exit)| [Some(exit), Some(PARTIAL_FAILURE)].contains(&output.status.code());
+    failed((code, outcome), format!("{}: {printed}", output.status), has_status)
 }

@@ -31,7 +31,7 @@ const ERRORS: [(&str, u16, Code, i32); 9] = [
     ("NOT_A_NUMBER", 409, Code::FailedPrecondition, 8),
     ("CONDITION_FAILED", 412, Code::FailedPrecondition, 4),
     ("USAGE", 0, Code::Ok, 2),
-    ("HAS_VALUE", 0, Code::Ok, 4),
+    ("VALUE_EXISTS", 0, Code::Ok, 4),
 ];
 
 /// The connections of one worker to every node.
@@ -69,7 +69,8 @@ impl Clients {
             Transport::Http => self.runtime.block_on(http::send(&mut self.http[node], request)),
             Transport::Grpc => self.runtime.block_on(grpc::send(&self.grpc[node], request)),
             Transport::Kvctl => {
-                let (responses, stdout) = kvctl::send(self.dir.path(), &self.addresses[node], request)?;
+                let (responses, stdout) =
+                    kvctl::send(self.dir.path(), &self.addresses[node], request)?;
                 self.last_output = stdout;
                 Ok(responses)
             }
@@ -99,9 +100,13 @@ impl Clients {
         let until = Instant::now() + Duration::from_millis(TIMEOUT_MS.into());
         loop {
             let reply = self.runtime.block_on(self.grpc[0].kv().get(get.clone()));
-            let reply = reply.map_err(|status| format!("cannot read {key}: {status}"))?.into_inner();
+            let reply =
+                reply.map_err(|status| format!("cannot read {key}: {status}"))?.into_inner();
             let all_are = |verdict| reply.replicas.iter().all(|it| it.verdict() == verdict);
-            if keyspace.kind == Kind::Linearizable || all_are(Verdict::Match) || all_are(Verdict::Absent) {
+            if keyspace.kind == Kind::Linearizable
+                || all_are(Verdict::Match)
+                || all_are(Verdict::Absent)
+            {
                 return Ok(grpc::read(reply.siblings, reply.context, true));
             }
             if Instant::now() > until {
@@ -168,7 +173,9 @@ fn failed(
 fn json_bytes(document: &serde_json::Value, field: &str) -> Option<Bytes> {
     use base64::Engine;
     match document[format!("{field}_b64")].as_str() {
-        Some(encoded) => base64::engine::general_purpose::STANDARD.decode(encoded).ok().map(Into::into),
+        Some(encoded) => {
+            base64::engine::general_purpose::STANDARD.decode(encoded).ok().map(Into::into)
+        }
         None => document[field].as_str().map(|text| text.to_owned().into()),
     }
 }
