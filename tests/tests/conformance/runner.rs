@@ -10,7 +10,7 @@ use std::time::{Duration, Instant, SystemTime};
 use tests::{eventually, random_bytes};
 
 /// Shrinking stops after this long and reports the shortest failure so far.
-const SHRINK_FOR: Duration = Duration::from_secs(60);
+const SHRINK_FOR: Duration = Duration::from_secs(20);
 
 /// The distance between the write IDs of two items. A restore uses one ID for each value.
 const IDS_PER_ITEM: usize = 1000;
@@ -124,12 +124,11 @@ impl<'a> Sequence<'a> {
                 earlier.map(|it| Request { node: self.node(step), is_retry: step.is_retry, ..it })
             }
             Op::Restore if self.backup.iter().flatten().all(Vec::is_empty) => {
-                // There is nothing to restore yet, so prepare a later restore instead.
-                let backup = Step { op: Op::Backup, settings: Vec::new(), ..step.clone() };
-                if self.keys.iter().any(|key| key.states[0].has_value()) {
-                    self.step(&backup)?;
+                // Give it something to restore.
+                for op in [Op::Load, Op::Backup, Op::Delete] {
+                    self.step(&Step { op, settings: Vec::new(), ..step.clone() })?;
                 }
-                None
+                return self.step(step);
             }
             _ => Some(self.request(step)),
         };

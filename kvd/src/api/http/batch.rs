@@ -1,7 +1,7 @@
 //! Many keys at once over HTTP: `POST /v1/kv/KEYSPACE`, a JSON document for each.
 
 use super::headers::{Operation, Options};
-use super::kv::{bytes, line, read_whole};
+use super::kv::{bytes, empty_context, line, read_whole};
 use super::query::Parameters;
 use crate::access::Right;
 use crate::api::caller::check_http;
@@ -96,7 +96,10 @@ async fn run(
                 places.push((false, gets.len()));
                 gets.push(key);
             }
-            Ask::Put(put) => {
+            Ask::Put(mut put) => {
+                if !put.replace && put.context.is_empty() {
+                    put.context = empty_context(&daemon.node, &keyspace, &put.key, false);
+                }
                 places.push((true, puts.len()));
                 puts.push(PutRequest {
                     keyspace: keyspace.clone(),

@@ -376,32 +376,29 @@ fn condition(
             }
         },
         (None, None) if options.context.as_ref().is_some_and(Bytes::is_empty) => {
-            empty_context(node, &head.method, keyspace, key)
+            let is_delete = head.method == Method::DELETE;
+            Ok((OnlyIf::Unspecified, Some(empty_context(node, keyspace, key, is_delete))))
         }
         (None, None) => Ok((OnlyIf::Unspecified, options.context.clone())),
     }
 }
 
 /// Translates the empty context. Over HTTP it means that the client has seen no value, so the write must
-/// not replace one. In the gRPC request it would mean that the client sent no context.
-fn empty_context(
-    node: &Node,
-    method: &Method,
-    keyspace: &str,
-    key: &Bytes,
-) -> Result<(OnlyIf, Option<Bytes>), Failure> {
-    let cluster = node.cluster()?;
-    let keyspace = cluster.keyspace(keyspace)?;
-    let is_sealed = match keyspace.is_linearizable() {
-        // Older releases return the empty context for the retry of an unconditional write.
-        true => node.has_feature(Feature::RequestHistory),
-        false => method == Method::DELETE,
+/// not replace one. In the gRPC request it would mean that the client sent no context. An invalid keyspace
+/// or key is left for the write to report.
+pub(super) fn empty_context(node: &Node, keyspace: &str, key: &Bytes, is_delete: bool) -> Bytes {
+    let sealed = || {
+        let cluster = node.cluster().ok()?;
+        let keyspace = cluster.keyspace(keyspace).ok()?;
+        let key = Key::new(keyspace.id(), key.clone()).ok()?;
+        let differs = match keyspace.is_linearizable() {
+            // Older releases return the empty context for the retry of an unconditional write.
+            true => node.has_feature(Feature::RequestHistory),
+            false => is_delete,
+        };
+        differs.then(|| cluster.sealer.seal(&key, &Clock::new()).into())
     };
-    if !is_sealed {
-        return Ok((OnlyIf::Unspecified, Some(Bytes::new())));
-    }
-    let key = Key::new(keyspace.id(), key.clone()).map_err(|error| errors::key(&error))?;
-    Ok((OnlyIf::Unspecified, Some(cluster.sealer.seal(&key, &Clock::new()).into())))
+    sealed().unwrap_or_default()
 }
 
 fn written(reply: WriteReply) -> Response<Body> {

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 use tests::http::Connection;
 use tests::{PATIENCE, eventually};
-use tokio::runtime::Runtime;
+use tokio::runtime::{Builder, Runtime};
 use tonic::Code;
 
 /// Long enough that a healthy cluster on a busy machine never times out.
@@ -48,16 +48,21 @@ pub(crate) struct Clients {
 
 impl Clients {
     pub(crate) fn connect(addresses: &[String]) -> Self {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let (mut grpc, mut http) = (Vec::new(), Vec::new());
+        // With a thread of its own, to answer HTTP/2 pings while this one waits for kvctl.
+        let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+        let (mut grpc, mut http, mut foreign_context) = (Vec::new(), Vec::new(), Bytes::new());
+        // A node closes a connection that does not send its first request promptly.
         for address in addresses {
             let client = Client::connect(std::slice::from_ref(address), PATIENCE);
-            grpc.push(runtime.block_on(client).unwrap());
-            http.push(runtime.block_on(Connection::open(address)).unwrap());
+            let client = runtime.block_on(client).unwrap();
+            let (key, timeout_ms) = ("foreign".into(), TIMEOUT_MS);
+            let put = PutRequest { key, replace: true, timeout_ms, ..PutRequest::default() };
+            foreign_context = runtime.block_on(client.kv().put(put)).unwrap().into_inner().context;
+            grpc.push(client);
+            let mut connection = runtime.block_on(Connection::open(address)).unwrap();
+            runtime.block_on(connection.ask(("GET", "/healthz"), &[], b"")).unwrap();
+            http.push(connection);
         }
-        let (key, timeout_ms) = ("foreign".into(), TIMEOUT_MS);
-        let put = PutRequest { key, replace: true, timeout_ms, ..PutRequest::default() };
-        let foreign_context = runtime.block_on(grpc[0].kv().put(put)).unwrap().into_inner().context;
         let (addresses, dir) = (addresses.to_vec(), TempDir::new().unwrap());
         Self { addresses, grpc, http, runtime, dir, last_output: Bytes::new(), foreign_context }
     }
