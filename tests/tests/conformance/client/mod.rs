@@ -28,7 +28,7 @@ const ERRORS: [(&str, u16, Code, i32); 9] = [
     ("CONTEXT_MISMATCH", 400, Code::InvalidArgument, 4),
     ("KEY_UNKNOWN", 404, Code::NotFound, 3),
     ("TOO_MANY_SIBLINGS", 409, Code::FailedPrecondition, 4),
-    ("NOT_A_NUMBER", 409, Code::FailedPrecondition, 8),
+    ("NOT_A_NUMBER", 409, Code::FailedPrecondition, 4),
     ("CONDITION_FAILED", 412, Code::FailedPrecondition, 4),
     ("USAGE", 0, Code::Ok, 2),
     ("VALUE_EXISTS", 0, Code::Ok, 4),
