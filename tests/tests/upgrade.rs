@@ -384,7 +384,7 @@ fn every_kind_of_key_written_at_level_2_can_be_read_and_updated() {
             let get = |name| text(&ok(kvctl(keyspace, "get", name, &[])));
             assert_eq!([get("value"), get("large"), get("ttl")], ["new", &"x".repeat(3000), "v"]);
             let shown = json(&ok(kvctl(keyspace, "get", "ttl", &["-o", "json"])));
-            assert!(shown["data"]["values"][0]["expires_at"].is_string(), "{shown}");
+            assert!(shown["siblings"][0]["expires_at"].is_string(), "{shown}");
             exits(&run(kvctl(keyspace, "get", "deleted", &[])), 3);
             for name in ["value", "ttl", "deleted"] {
                 ok(kvctl(keyspace, "put", name, &["updated"]));
