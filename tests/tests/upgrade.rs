@@ -308,11 +308,14 @@ fn a_release_is_supported_until_the_next_level_is_active() {
     wait_for_member_levels(&cluster, 0, &[2, 1, 1]);
     eventually("level 1", || (cluster_level(&cluster, 0) == Some(1)).then_some(()));
     let create = ["keyspaces", "create", "newest", "--conflicts", "newest"];
-    assert_refused(cluster.kvctl_via(0, &create), "not supported by n2, n3");
+    let gated = [&create[..], &["put", "session", "v", "--ttl", "1h"], &["incr", "n"]];
+    for args in gated {
+        assert_refused(cluster.kvctl_via(0, args), "not supported by n2, n3");
+    }
     cluster.nodes[1..].iter_mut().for_each(|node| Build::Current.restart(node));
     eventually("level 2", || (cluster_level(&cluster, 0) == Some(2)).then_some(()));
     cluster.wait_until_up(0, &["n1", "n2", "n3"]);
-    ok(cluster.kvctl_via(0, &create));
+    gated.into_iter().for_each(|args| drop(ok(cluster.kvctl_via(0, args))));
 }
 
 #[test]

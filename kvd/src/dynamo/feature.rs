@@ -64,6 +64,10 @@ impl fmt::Display for Level {
 pub enum Feature {
     /// Keyspaces that are last-write-wins or linearizable, or have a TTL or key groups.
     KeyspaceOptions,
+    /// Values with a TTL.
+    Expiry,
+    /// Increments outside linearizable keyspaces.
+    Counters,
     /// Linearizable registers store a request history, in an object encoding that lower levels cannot
     /// decode.
     RequestHistory,
@@ -73,7 +77,7 @@ impl Feature {
     /// The lowest level that supports the feature.
     pub const fn level(self) -> Level {
         match self {
-            Self::KeyspaceOptions => Level(2),
+            Self::KeyspaceOptions | Self::Expiry | Self::Counters => Level(2),
             Self::RequestHistory => Level(3),
         }
     }
@@ -84,6 +88,8 @@ impl Feature {
             Self::KeyspaceOptions => {
                 "a keyspace that is last-write-wins or linearizable, or has a TTL or key groups"
             }
+            Self::Expiry => "a value with a TTL",
+            Self::Counters => "an increment",
             Self::RequestHistory => "the request history of linearizable keys",
         }
     }

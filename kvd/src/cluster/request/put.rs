@@ -155,6 +155,7 @@ async fn write(
     }
     let request_id = request.settle_id()?;
     let mut checked = request.check(cluster, request_id, order, started)?;
+    checked.require_features(node)?;
     let newest_wins = checked.intent.record.rank.is_some();
     if may_forward && !newest_wins && request.is_to_replace() {
         match Box::pin(checked.context_to_replace(node)).await? {

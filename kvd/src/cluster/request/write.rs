@@ -6,6 +6,7 @@ use crate::cluster::node::lane::Lane;
 use crate::cluster::node::peer::Peer;
 use crate::cluster::node::{Cluster, Known, Node, deadline};
 use crate::cluster::replica::damaged;
+use crate::dynamo::feature::Feature;
 use crate::dynamo::key::Key;
 use crate::dynamo::layout::{Conflicts, Keyspace, Mode};
 use crate::dynamo::node::{RequestId, Uid};
@@ -260,6 +261,13 @@ fn mode(strict: Option<bool>, keyspace: &Keyspace) -> Mode {
 }
 
 impl Checked {
+    /// Fails if a member is too old to store this write or to read it correctly.
+    pub(super) fn require_features(&self, node: &Node) -> Result<(), Failure> {
+        let expiry = self.intent.record.ends_ms.map(|_| Feature::Expiry);
+        let counter = self.intent.adds.map(|_| Feature::Counters);
+        expiry.into_iter().chain(counter).try_for_each(|feature| node.require_feature(feature))
+    }
+
     /// Goes on with what is known by now of the layouts: N, W and mode may be others there. A W that
     /// the client asked for and that has become too large is all there are.
     pub(super) fn goes_on_with(&mut self, cluster: Arc<Cluster>) {

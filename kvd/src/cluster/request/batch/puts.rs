@@ -219,6 +219,7 @@ fn way(node: &Arc<Node>, asked: Asked, started: Instant) -> Result<Way, Failure>
     let id = request.settle_id()?;
     let its_order = order.unwrap_or_else(|| Order::above(None));
     let checked = request.check(node.cluster()?, id, its_order, started)?;
+    checked.require_features(node)?;
     let newest_wins = checked.intent.record.rank.is_some();
     let reads_first = !is_forwarded && !newest_wins && request.is_to_replace();
     if !reads_first && checked.cluster.history.is_settled() {
