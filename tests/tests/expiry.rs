@@ -1,7 +1,7 @@
 //! Values that expire: real processes.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-use proto::v1::GetClusterRequest;
+use proto::v1::{GetClusterRequest, PutRequest};
 use std::time::{SystemTime, UNIX_EPOCH};
 use tests::eventually;
 use tests::http::ask;
@@ -135,5 +135,51 @@ fn with_a_longest_ttl_what_expired_goes_at_any_rate_though_a_node_is_away() {
             node.stats.as_ref().map(|stats| stats.keys)
         };
         (keys("n1")? == 0 && keys("n2")? == 0).then_some(())
+    });
+}
+
+#[test]
+fn an_earlier_expired_value_does_not_take_a_later_delete_with_it() {
+    // Anti-entropy would cause checkpoints, and so keep the expiry index current.
+    let settings = [("KVD_REPAIR_EVERY", "off"), ("KVD_GC_AFTER", "1s")];
+    let settings = || settings.map(|(name, value)| (name, value.to_owned()));
+    let mut cluster = Cluster::start_with(3, |node| node.env.extend(settings()));
+    ok(cluster.kvctl(&["keyspaces", "create", "s", "--ttl-max", "4s", "--mode", "strict"]));
+    let address = cluster.nodes[0].address.clone();
+    let write = |method, key: &str, headers: &[(&str, &str)]| {
+        let body: &[u8] = if method == "PUT" { b"v" } else { b"" };
+        let answer = ask(&address, (method, &format!("/v1/kv/s/{key}")), headers, body);
+        assert_eq!(answer.status, 204, "{}", text(&answer.body));
+    };
+    // The marker expires last: once it has been removed, the other two have been considered.
+    for key in ["replaced?w=3", "sibling?w=3", "marker?w=3"] {
+        write("PUT", key, &[("kvd-ttl", "100ms")]);
+    }
+    eventually("the values to expire", || {
+        (ask(&address, ("GET", "/v1/kv/s/marker"), &[], b"").status == 404).then_some(())
+    });
+    ok(cluster.kvctl(&["gc", "run"])); // checkpoints the expiry index
+    write("PUT", "replaced?w=3", &[]);
+    let client = cluster.client(0);
+    let (keyspace, key) = ("s".to_owned(), "sibling".into());
+    let blind = PutRequest { keyspace, key, value: "v".into(), w: Some(3), ..Default::default() };
+    let written = cluster.block_on(async { client.kv().put(blind).await }).unwrap().into_inner();
+    let only_the_sibling = proto::context::to_text(&written.context);
+
+    cluster.nodes[2].kill();
+    write("DELETE", "replaced", &[]);
+    write("DELETE", "sibling", &[("kvd-context", &only_the_sibling)]);
+    for node in ["n1", "n2"] {
+        let copy = |key: &str| cluster.copy_in("s", 0, node, key.as_bytes());
+        eventually("the marker to be removed", || (!copy("marker").present).then_some(()));
+        // n3 missed the deletes, so nothing but these tombstones keeps its values from coming back.
+        let has_tombstone = |key| copy(key).copies.iter().any(|it| it.tombstone);
+        assert_eq!(["replaced", "sibling"].map(has_tombstone), [true, true], "{node}");
+    }
+
+    cluster.nodes[2].start();
+    eventually("the tombstones to be reaped", || {
+        ok(cluster.kvctl(&["gc", "run"]));
+        (records(&cluster)? == 0).then_some(())
     });
 }

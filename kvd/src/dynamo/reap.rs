@@ -84,6 +84,13 @@ pub fn may_be_forgotten(ends_ms: u64, ttl_max_ms: u64, now_ms: u64) -> bool {
     forgotten_through(ttl_max_ms, now_ms).is_some_and(|last_ms| ends_ms <= last_ms)
 }
 
+/// Whether a record that expired at `ends_ms` is reaped like a tombstone, by agreement of all members.
+/// With a maximum TTL that applies only to a record that is still stored well after [`may_be_forgotten`]
+/// allowed its removal, such as one with a tombstone beside its expired values.
+pub fn needs_agreement(ends_ms: u64, ttl_max_ms: u64, now_ms: u64) -> bool {
+    ttl_max_ms == 0 || may_be_forgotten(ends_ms.saturating_add(ttl_max_ms), ttl_max_ms, now_ms)
+}
+
 /// The last end of a value that may be taken away so; `None`: none may be yet.
 pub fn forgotten_through(ttl_max_ms: u64, now_ms: u64) -> Option<u64> {
     let step = (ttl_max_ms / 8).max(1);

@@ -221,6 +221,8 @@ pub struct Derived {
     pub digest: Digest,
     /// It holds no value, and all there was is known.
     pub is_tombstone: bool,
+    /// At least one sibling is a tombstone.
+    pub has_tombstone: bool,
     /// When its last value ends, if each has an end.
     pub ends_ms: Option<u64>,
     /// It cannot be read: it counts for a copy that holds nothing.
@@ -301,7 +303,8 @@ pub fn derive(stored_key: &[u8], stored: &Bytes) -> Derived {
         let digest = Digest::of_outline(stored_key, &outline, is_partial);
         let is_tombstone = !outline.has_value() && !is_partial;
         let ends_ms = outline.ends_ms().filter(|_| !is_partial);
-        return Derived { digest, is_tombstone, ends_ms, is_damaged: false };
+        let has_tombstone = outline.has_tombstone();
+        return Derived { digest, is_tombstone, has_tombstone, ends_ms, is_damaged: false };
     }
     let object = decode(stored_key, stored.clone());
     let is_damaged = object.is_err();
@@ -310,7 +313,8 @@ pub fn derive(stored_key: &[u8], stored: &Bytes) -> Derived {
     let is_tombstone = !has_value && !object.is_partial();
     let (digest, ends_ms) = (Digest::of(stored_key, &object), Outline::of(&object).ends_ms());
     let ends_ms = ends_ms.filter(|_| !object.is_partial());
-    Derived { digest, is_tombstone, ends_ms, is_damaged }
+    let has_tombstone = object.siblings().values().any(|sibling| sibling.value.is_none());
+    Derived { digest, is_tombstone, has_tombstone, ends_ms, is_damaged }
 }
 
 /// What a coordinator takes of a client's key and value, before it compresses the value, and every

@@ -6,7 +6,7 @@ use crate::clock;
 use crate::cluster::node::{Cluster, Node};
 use crate::dynamo::key::Key;
 use crate::dynamo::reap;
-use crate::storage::{Left, Store};
+use crate::storage::Store;
 use futures_util::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,22 +45,25 @@ async fn round(node: &Node, tree: &Tree, cluster: &Cluster, (now_ms, through_ms)
         let Ok(page) = tree.read(read).await else { return };
         let Some(last) = page.last().cloned() else { return };
         after = Some(last);
-        let is_due = |(ends_ms, key): &(u64, Key)| {
+        let is_due = |ends_ms: u64, key: &Key| {
             let keyspace = cluster.layout.keyspace_by_id(key.keyspace());
             let max_ms = keyspace.map_or(0, |keyspace| keyspace.ttl_max_ms);
             max_ms > 0
-                && reap::may_be_forgotten(*ends_ms, max_ms, now_ms)
+                && reap::may_be_forgotten(ends_ms, max_ms, now_ms)
                 && clocks_agree(cluster, Duration::from_millis(reap::clocks_may_differ_ms(max_ms)))
         };
-        let due: Vec<Key> = page.into_iter().filter(is_due).map(|(_, key)| key).collect();
-        let left = tree.read(move |store| {
-            let left = due.into_iter().map(|key| Ok((store.left(&key, now_ms)?, key)));
-            left.collect::<Result<Vec<_>, _>>()
+        let candidates = page.into_iter().filter(|(ends_ms, key)| is_due(*ends_ms, key));
+        let candidates: Vec<Key> = candidates.map(|(_, key)| key).collect();
+        // The index is as old as the last checkpoint. Removing a newer write to the key would bring back
+        // what that write replaced, so the current record decides, and its digest guards the removal.
+        let current = tree.read(move |store| {
+            let current = candidates.into_iter().map(|key| Ok((store.expiry(&key)?, key)));
+            current.collect::<Result<Vec<_>, _>>()
         });
-        let Ok(left) = left.await else { return };
-        let taken = left.into_iter().filter_map(|(left, key)| match left {
-            Left::Tombstone(digest) => Some(node.store.reap(key, digest)),
-            Left::Nothing | Left::More => None,
+        let Ok(current) = current.await else { return };
+        let taken = current.into_iter().filter_map(|(expiry, key)| {
+            let (ends_ms, digest) = expiry?;
+            is_due(ends_ms, &key).then(|| node.store.reap(key, digest))
         });
         join_all(taken.collect::<Vec<_>>()).await;
     }

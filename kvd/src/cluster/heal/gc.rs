@@ -242,12 +242,12 @@ impl Walk<'_> {
             let page = self.gc.tree.read(read).await.map_err(|failure| failure.what)?;
             let Some(last) = page.last() else { break };
             after = Some(last.clone());
-            // What expires in a keyspace with a longest ttl goes without anybody's word.
             let layout = &self.cluster.layout;
-            let is_asked_about = |key: &Key| {
-                layout.keyspace_by_id(key.keyspace()).is_some_and(|it| it.ttl_max_ms == 0)
+            let is_asked_about = |(ends_ms, key): &(u64, Key)| {
+                let keyspace = layout.keyspace_by_id(key.keyspace());
+                keyspace.is_some_and(|it| reap::needs_agreement(*ends_ms, it.ttl_max_ms, now_ms))
             };
-            let keys = page.into_iter().map(|(_, key)| key).filter(is_asked_about).collect();
+            let keys = page.into_iter().filter(is_asked_about).map(|(_, key)| key).collect();
             self.see_to(keys).await?;
         }
         self.ripening.end_walk();

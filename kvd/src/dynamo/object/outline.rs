@@ -61,6 +61,11 @@ impl Outline {
         self.siblings.values().any(|sibling| sibling.has_value)
     }
 
+    /// Whether any sibling is a tombstone.
+    pub fn has_tombstone(&self) -> bool {
+        self.siblings.values().any(|sibling| !sibling.has_value)
+    }
+
     /// When its last value ends, if each has an end; `None` too without any value.
     pub fn ends_ms(&self) -> Option<u64> {
         let values = self.siblings.values().filter(|sibling| sibling.has_value);

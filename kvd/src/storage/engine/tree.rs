@@ -6,7 +6,7 @@ use crate::dynamo::key::Key;
 use crate::dynamo::merkle::{self, Digest, Span};
 use crate::dynamo::node::KeyspaceId;
 use crate::storage::error::StoreError;
-use crate::storage::record;
+use crate::storage::record::{self, Derived};
 use crate::storage::stretch::{LOOKS_MAX, Wanted};
 use crate::storage::wal::Space;
 use bytes::Bytes;
@@ -125,6 +125,9 @@ impl Store {
     /// Keys of which nothing is live any more at `now_ms` since their values' time was over, as the last
     /// checkpoint left them, each with when that was: in that order, after `after`, up to `limit`. Empty: that
     /// was all.
+    ///
+    /// A key may have been overwritten or deleted since that checkpoint, so these are only candidates.
+    /// Base any decision on [`Store::expiry`] or [`Store::left`].
     pub fn ended(
         &self,
         after: Option<&(u64, Key)>,
@@ -156,14 +159,23 @@ impl Store {
 
     /// What this node has of a key at `now_ms`, as far as removing it goes. No value is read.
     pub fn left(&self, key: &Key, now_ms: u64) -> Result<Left, StoreError> {
+        let Some(derived) = self.derived(key)? else { return Ok(Left::Nothing) };
+        Ok(if derived.is_over(now_ms) { Left::Tombstone(derived.digest) } else { Left::More })
+    }
+
+    /// When the current record of a key expires, and its digest. `None` unless every sibling is a value
+    /// with an expiry: a tombstone does not expire, and may be much newer than the values beside it.
+    pub fn expiry(&self, key: &Key) -> Result<Option<(u64, Digest)>, StoreError> {
+        let derived = self.derived(key)?.filter(|derived| !derived.has_tombstone);
+        Ok(derived.and_then(|derived| Some((derived.ends_ms?, derived.digest))))
+    }
+
+    fn derived(&self, key: &Key) -> Result<Option<Derived>, StoreError> {
         self.inner.working()?;
         let stored_key = record::stored_key(key);
         let stored = self.inner.stored(Space::Records, &stored_key);
-        let Some(stored) = stored.map_err(|error| self.inner.stop(&error))? else {
-            return Ok(Left::Nothing);
-        };
-        let derived = record::derive(&stored_key, &stored);
-        Ok(if derived.is_over(now_ms) { Left::Tombstone(derived.digest) } else { Left::More })
+        let stored = stored.map_err(|error| self.inner.stop(&error))?;
+        Ok(stored.map(|stored| record::derive(&stored_key, &stored)))
     }
 
     /// Tombstones kept, as the last checkpoint left them.
