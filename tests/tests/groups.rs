@@ -162,3 +162,38 @@ fn a_replica_that_lacks_a_part_of_a_large_group_gets_it() {
         copies.into_iter().all(|value| value.as_deref() == Some(b"new")).then_some(())
     });
 }
+
+#[test]
+fn small_pages_find_the_live_keys_among_many_expired_ones() {
+    let cluster = Cluster::start(3);
+    ok(cluster.kvctl(&[&CREATE[..], &["--ttl", "1s"]].concat()));
+    load(&cluster, 0, names(0..30_000).into_iter(), "v");
+    let live = names([15_000, 15_001, 15_007]);
+    for key in &live {
+        ok(cluster.kvctl(&["put", "-k", "events", key, "v", "--ttl", "0"]));
+    }
+    eventually("the others to expire", || (ls(&cluster, 0, &["ann/"]) == live).then_some(()));
+
+    // A prefix without the separator walks the ring instead of one group.
+    for (query, is_reverse) in
+        [("prefix=ann/", false), ("prefix=ann/&reverse=true", true), ("prefix=ann", false)]
+    {
+        let (mut found, mut after) = (Vec::new(), String::new());
+        loop {
+            let page = http(&cluster, &format!("{query}&limit=1&timeout=10s&after={after}"));
+            assert_eq!(page.status, 200, "{}", text(&page.body));
+            let key = |line: &str| json(line.as_bytes())["key"].as_str().unwrap().to_owned();
+            let keys: Vec<String> = text(&page.body).lines().map(key).collect();
+            after = page.header("kvd-next").to_owned();
+            assert!(keys.len() == 1 || (keys.is_empty() && after.is_empty()), "{query}: {keys:?}");
+            found.extend(keys);
+            if after.is_empty() {
+                break;
+            }
+        }
+        if is_reverse {
+            found.reverse();
+        }
+        assert_eq!(found, live, "{query}");
+    }
+}

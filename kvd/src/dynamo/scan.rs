@@ -5,7 +5,7 @@ use crate::dynamo::node::KeyspaceId;
 use crate::dynamo::object::Object;
 use bytes::Bytes;
 use proto::token::Token;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A place in the order that keyspaces are walked in.
 pub type Place = (Token, Bytes);
@@ -127,6 +127,16 @@ fn above_all_with(prefix: &[u8]) -> Vec<u8> {
     above
 }
 
+/// The number of records to request from each replica when a page has `room` for more keys and has passed
+/// `skipped` deleted or expired ones.
+///
+/// Replicas must return those records too, so they count against the limit. The limit grows geometrically,
+/// so that a small page crosses a long run of them in nearly as few round trips as a large page does.
+pub fn fetch_limit(room: usize, skipped: usize) -> usize {
+    const GROWTH: usize = 16;
+    room.saturating_add(skipped.saturating_mul(GROWTH))
+}
+
 /// Several replicas' pages as one.
 #[derive(Default, Clone, Debug)]
 pub struct Joined {
@@ -134,6 +144,21 @@ pub struct Joined {
     pub page: Page,
     /// Keys of which not all of them have the same.
     pub unlike: Vec<Bytes>,
+}
+
+impl Joined {
+    /// Ends the page at its `room`th live key, so that divergent keys after it are not read for nothing.
+    pub fn truncate(&mut self, keyspace: KeyspaceId, room: usize, now_ms: u64) {
+        let entries = &mut self.page.entries;
+        let mut live =
+            entries.iter().enumerate().filter(|(_, (_, it))| !it.live(now_ms).is_empty());
+        let Some((last, (key, _))) = live.nth(room.saturating_sub(1)) else { return };
+        if last + 1 < entries.len() {
+            self.page.through = Some((token(keyspace, key), key.clone()));
+            let dropped: BTreeSet<Bytes> = entries.drain(last + 1..).map(|(key, _)| key).collect();
+            self.unlike.retain(|key| !dropped.contains(key));
+        }
+    }
 }
 
 /// The join of several replicas' pages from the same place on.
@@ -225,6 +250,18 @@ mod tests {
         let joined = join(keyspace, pages, Order::Descending);
         let found: Vec<Bytes> = joined.page.entries.into_iter().map(|(key, _)| key).collect();
         assert_eq!((found, joined.page.through), (vec![c, b.clone()], Some(at(&b))));
+    }
+
+    #[test]
+    fn a_small_page_passes_dead_keys_in_nearly_as_few_rounds_as_a_large_one() {
+        let rounds = |room, dead| {
+            let next = |skipped: &usize| Some(skipped + fetch_limit(room, *skipped).min(1024));
+            std::iter::successors(Some(0), next).take_while(|skipped| *skipped <= dead).count()
+        };
+        assert_eq!(fetch_limit(1, 0), 1, "nothing extra is read without dead keys");
+        for dead in [0, 1, 1_000, 10_000, 100_000] {
+            assert!(rounds(1, dead) <= rounds(1024, dead) + 3, "{dead}");
+        }
     }
 
     #[test]

@@ -1,13 +1,14 @@
 //! What a page has found so far, and the page as the client gets it.
 
 use super::super::{register, sibling, value};
+use super::LIMIT_MAX;
 use crate::cluster::node::Cluster;
 use crate::dynamo::key::{Key, token};
 use crate::dynamo::layout::Keyspace;
 use crate::dynamo::node::{KeyspaceId, Uid};
 use crate::dynamo::object::Object;
 use crate::dynamo::register::Register;
-use crate::dynamo::scan::Place;
+use crate::dynamo::scan::{Place, fetch_limit};
 use crate::dynamo::version::Clock;
 use crate::errors::Failure;
 use bytes::Bytes;
@@ -31,6 +32,8 @@ pub(super) struct Found {
     pub(super) now_ms: u64,
     pub(super) without_values: bool,
     pub(super) keys: Vec<(Bytes, Object)>,
+    /// The number of deleted or expired keys passed so far.
+    pub(super) skipped: usize,
     pub(super) bytes: usize,
     pub(super) is_full: bool,
 }
@@ -42,7 +45,19 @@ pub(super) struct Heard {
     pub(super) complete: bool,
 }
 
+impl Default for Heard {
+    fn default() -> Self {
+        Self { missing: BTreeMap::new(), complete: true }
+    }
+}
+
 impl Heard {
+    /// Adds the outcome of another round.
+    pub(super) fn add(&mut self, round: Self) {
+        self.missing.extend(round.missing);
+        self.complete &= round.complete;
+    }
+
     /// Why each of those who did not answer did not.
     pub(super) fn reasons(&self, cluster: &Cluster) -> Vec<String> {
         let why = |(uid, why): (&Uid, &String)| format!("{} {why}", cluster.name_of(*uid));
@@ -52,17 +67,24 @@ impl Heard {
 
 impl Found {
     /// Keys that there is still room for.
-    pub(super) fn room(&self) -> u32 {
-        (self.limit - self.keys.len()) as u32
+    pub(super) fn room(&self) -> usize {
+        self.limit - self.keys.len()
+    }
+
+    /// The number of records to request from each replica in the next round.
+    pub(super) fn fetch_limit(&self) -> u32 {
+        fetch_limit(self.room(), self.skipped).min(LIMIT_MAX as usize) as u32
     }
 
     /// Keeps what is not deleted. If the replicas' pages together hold more than there is room for
     /// (compressed values may be far longer than what is stored of them), the page ends within
     /// them: returns where.
     pub(super) fn keep(&mut self, entries: Vec<(Bytes, Object)>) -> Option<Place> {
-        let now_ms = self.now_ms;
-        let is_live = |(_, object): &(Bytes, Object)| !object.live(now_ms).is_empty();
-        for (key, object) in entries.into_iter().filter(is_live) {
+        for (key, object) in entries {
+            if object.live(self.now_ms).is_empty() {
+                self.skipped += 1;
+                continue;
+            }
             let shown = if self.without_values { 0 } else { object.shown_len() };
             let bytes = self.bytes + key.len() + shown;
             if self.keys.len() >= self.limit || (bytes > PAGE_BYTES && !self.keys.is_empty()) {

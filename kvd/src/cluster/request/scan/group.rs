@@ -2,6 +2,7 @@
 //! key by key as by a get.
 
 use super::ask::{Asked, DAMAGED, Part, Said, ask, ask_replicas, is_damaged};
+use super::budget::Budget;
 use super::found::{Found, Heard};
 use super::{Scans, rank_of};
 use crate::clock;
@@ -55,13 +56,21 @@ enum Outcome {
 }
 
 impl Group {
-    /// Reads until the page is full or the time is half gone; returns where to go on.
+    /// Reads until the page is full or the budget is spent; returns where to go on.
     pub(super) async fn run(&mut self) -> Result<Option<Place>, Failure> {
-        let half = clock::now() + self.deadline.saturating_duration_since(clock::now()) / 2;
+        let budget = Budget::until(self.deadline);
+        let mut reached = None;
         loop {
-            let page = match self.page().await? {
+            let is_overtime = reached.is_some() && budget.is_overtime();
+            let round = self.page();
+            let round = if is_overtime { budget.overtime(round).await } else { Some(round.await?) };
+            let Some((outcome, heard)) = round else { return Ok(reached) };
+            self.heard.add(heard);
+            let page = match outcome {
                 Outcome::Page(page) => page,
-                Outcome::Stale(_) if clock::now() >= half => return Err(errors::layout_stale()),
+                Outcome::Stale(_) if budget.is_overtime() => {
+                    return reached.map(Some).ok_or_else(errors::layout_stale);
+                }
                 Outcome::Stale(with) => {
                     self.follow(with).await?;
                     continue;
@@ -71,8 +80,9 @@ impl Group {
                 return Ok(None);
             };
             self.range = self.range.clone().after(&key);
-            if self.found.is_full || clock::now() >= half {
-                return Ok(Some((token, key)));
+            reached = Some((token, key));
+            if self.found.is_full || budget.is_spent(&self.found) {
+                return Ok(reached);
             }
         }
     }
@@ -90,7 +100,7 @@ impl Group {
     }
 
     /// Asks R replicas of the group, others in place of those that fail.
-    async fn page(&mut self) -> Result<Outcome, Failure> {
+    async fn page(&self) -> Result<(Outcome, Heard), Failure> {
         let (keyspace, token) = (self.keyspace.id(), self.place.token());
         let parties = preference::parties(&self.cluster.history, keyspace, token, None);
         let parties = parties.ok_or_else(errors::layout_stale)?;
@@ -99,7 +109,7 @@ impl Group {
         let order = route::readers(&parties, self.keyspace.mode, parties.r, rank);
         let left = self.deadline.saturating_duration_since(clock::now());
         let until = clock::now() + left / 2;
-        let (part, limit) = (Part::Group(self.range.clone()), self.found.room());
+        let (part, limit) = (Part::Group(self.range.clone()), self.found.fetch_limit());
         let from = (token, Bytes::new());
         let asked = Asked { keyspace, from, to: token, part, outlines: false, limit };
         let asking = |uid, outlines| {
@@ -119,23 +129,24 @@ impl Group {
         };
         let missing = match ask_replicas(order, needed, &mut pages, asking, take).await {
             Ok(missing) => missing,
-            Err(stale) => return Ok(Outcome::Stale(stale)),
+            Err(stale) => return Ok((Outcome::Stale(stale), Heard::default())),
         };
         let pages = pages.into_whole();
-        self.heard.missing.extend(missing);
-        self.heard.complete &= pages.len() >= needed;
+        let heard = Heard { missing, complete: pages.len() >= needed };
         let is_strict = self.keyspace.mode == Mode::Strict;
         if pages.len() < needed && (is_strict || self.require_complete) {
-            let why = self.heard.reasons(&self.cluster);
+            let why = heard.reasons(&self.cluster);
             let partition = self.cluster.layout.partition_of(token);
             return Err(errors::scan_unmet(partition, (pages.len(), parties.r), &why));
         }
         let known = Known { newest: self.cluster.layout.id(), sets: parties.sets.into() };
-        let page = self.settle(join(keyspace, pages, self.range.order)).await?;
+        let mut joined = join(keyspace, pages, self.range.order);
+        joined.truncate(keyspace, self.found.room(), self.found.now_ms);
+        let page = self.settle(joined).await?;
         let now = self.scans.node.cluster()?;
         match is_strict && now.covers(&self.place, &known) != Coverage::Known {
-            true => Ok(Outcome::Stale(self.scans.node.uid)),
-            false => Ok(Outcome::Page(page)),
+            true => Ok((Outcome::Stale(self.scans.node.uid), heard)),
+            false => Ok((Outcome::Page(page), heard)),
         }
     }
 

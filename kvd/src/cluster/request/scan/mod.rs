@@ -1,6 +1,7 @@
 //! One page of a keyspace: of all of it, or of one group in the order of its keys.
 
 mod ask;
+mod budget;
 mod found;
 mod group;
 mod walk;
@@ -90,10 +91,11 @@ async fn page(
         now_ms: clock::now_ms(),
         without_values: request.without_values,
         keys: Vec::new(),
+        skipped: 0,
         bytes: 0,
         is_full: false,
     };
-    let heard = Heard { missing: BTreeMap::new(), complete: true };
+    let heard = Heard::default();
     let cursor = parse_cursor(&request.cursor)?;
     let (scans, require_complete) = (Arc::clone(scans), request.require_complete);
     let (found, cluster, heard, next) = match range(&keyspace, &request, cursor.as_ref())? {

@@ -2,6 +2,7 @@
 //! replicas.
 
 use super::ask::{Asked, DAMAGED, Part, Said, ask, ask_replicas, is_damaged};
+use super::budget::Budget;
 use super::found::{Found, Heard};
 use super::{Scans, rank_of};
 use crate::clock;
@@ -36,31 +37,40 @@ pub(super) struct Walk {
 }
 
 impl Walk {
-    /// Walks until the page is full or the time is half gone; returns where to go on.
+    /// Walks until the page is full or the budget is spent; returns where to go on.
     pub(super) async fn run(&mut self, last: u32) -> Result<Option<Place>, Failure> {
         let bits = self.cluster.layout.partition_bits();
-        let half = clock::now() + self.deadline.saturating_duration_since(clock::now()) / 2;
+        let budget = Budget::until(self.deadline);
+        let mut is_overtime = false;
         loop {
             let partition = self.from.0.partition(bits);
-            let page = self.partition_page(partition, Token::range(partition, bits).1).await?;
+            let round = self.partition_page(partition, Token::range(partition, bits).1);
+            let round = if is_overtime { budget.overtime(round).await } else { Some(round.await?) };
+            let Some((page, heard)) = round else { return Ok(Some(self.from.clone())) };
+            self.heard.add(heard);
             let through = self.found.keep(page.entries).or(page.through);
             self.from = match through {
                 Some(place) => place,
                 None if partition >= last => return Ok(None),
                 None => (Token::range(partition + 1, bits).0, Bytes::new()),
             };
-            if self.found.is_full || clock::now() >= half {
+            if self.found.is_full || budget.is_spent(&self.found) {
                 return Ok(Some(self.from.clone()));
             }
+            is_overtime = budget.is_overtime();
         }
     }
 
     /// Asks R replicas of the partition, others in place of those that fail.
-    async fn partition_page(&mut self, partition: u32, to: Token) -> Result<Page, Failure> {
+    async fn partition_page(
+        &mut self,
+        partition: u32,
+        to: Token,
+    ) -> Result<(Page, Heard), Failure> {
         let bits = self.cluster.layout.partition_bits();
         let (keyspace, token) = (self.keyspace.id(), Token::range(partition, bits).0);
         let parties = preference::parties(&self.cluster.history, keyspace, token, None);
-        let Some(parties) = parties else { return Ok(Page::default()) };
+        let Some(parties) = parties else { return Ok((Page::default(), Heard::default())) };
         let under = parties.under;
         let needed = usize::from(parties.r);
         let rank = rank_of(&self.scans, &self.cluster);
@@ -80,16 +90,15 @@ impl Walk {
         };
         let Ok(missing) = ask_replicas(order, needed, &mut pages, ask, take).await;
         self.nothing.extend(nothing);
-        self.heard.missing.extend(missing);
         let pages = pages.into_whole();
         // One with damaged copies is worth having, and no proof that anything is absent.
         let is_whole = |page: &&Page| page.entries.iter().all(|(_, copy)| !copy.is_partial());
         let whole = pages.iter().filter(is_whole).count();
-        self.heard.complete &= whole >= needed;
-        match self.heard.complete || !self.require_complete {
-            true => Ok(join(keyspace, pages, Order::Ascending).page),
+        let heard = Heard { missing, complete: whole >= needed };
+        match heard.complete || !self.require_complete {
+            true => Ok((join(keyspace, pages, Order::Ascending).page, heard)),
             false => {
-                let why = self.heard.reasons(&self.cluster);
+                let why = heard.reasons(&self.cluster);
                 Err(errors::scan_unmet(partition, (whole, parties.r), &why))
             }
         }
@@ -103,7 +112,8 @@ impl Walk {
     ) -> impl Future<Output = (Uid, Result<Said, CallError>)> + use<> {
         let (scans, cluster) = (Arc::clone(&self.scans), Arc::clone(&self.cluster));
         let part = Part::Prefix(self.prefix.clone());
-        let (keyspace, from, limit) = (self.keyspace.id(), self.from.clone(), self.found.room());
+        let (keyspace, from, limit) =
+            (self.keyspace.id(), self.from.clone(), self.found.fetch_limit());
         // Half of what is left, so that one which hangs leaves time for another.
         let left = self.deadline.saturating_duration_since(clock::now());
         let until = clock::now() + left / 2;
