@@ -227,8 +227,8 @@ fn upgrade_with_rollbacks(older: Build<'_>) {
     let mut cluster = Cluster::start_with(3, |node| older.install(node));
     let all = ["n1", "n2", "n3"];
     Build::Current.restart(&mut cluster.nodes[0]);
-    Build::Current.restart(&mut cluster.nodes[1]);
-    wait_for_member_levels(&cluster, 0, &[NEWEST, NEWEST, 2]);
+    Build::Current.restart(&mut cluster.nodes[2]);
+    wait_for_member_levels(&cluster, 0, &[NEWEST, 2, NEWEST]);
     (0..3).for_each(|via| cluster.wait_until_up(via, &all));
 
     // A mixed cluster serves everything that level 2 does.
@@ -238,11 +238,11 @@ fn upgrade_with_rollbacks(older: Build<'_>) {
 
     // A node that was rolled back holds the cluster back again, also while it is down.
     older.restart(&mut cluster.nodes[0]);
-    wait_for_member_levels(&cluster, 1, &[2, NEWEST, 2]);
+    wait_for_member_levels(&cluster, 2, &[2, 2, NEWEST]);
     cluster.wait_until_up(0, &all);
     assert_eq!(text(&ok(cluster.kvctl_via(0, &["get", "n", "-k", "counts"]))), "3");
     assert!(cluster.nodes[0].stop().success());
-    Build::Current.restart(&mut cluster.nodes[2]);
+    Build::Current.restart(&mut cluster.nodes[1]);
     for via in [1, 2] {
         wait_for_member_levels(&cluster, via, &[2, NEWEST, NEWEST]);
         assert_eq!(cluster_level(&cluster, via), Some(2));
@@ -253,6 +253,7 @@ fn upgrade_with_rollbacks(older: Build<'_>) {
     Build::Current.install(&mut cluster.nodes[0]);
     cluster.nodes[0].start();
     [0, 2].into_iter().for_each(|via| wait_for_activation(&cluster, via));
+    wait_for_member_levels(&cluster, 0, &[NEWEST; 3]);
 
     // That member's directory still opens with the older build, but its peers reject it.
     older.install(&mut cluster.nodes[1]);
@@ -276,7 +277,8 @@ fn upgrade_with_rollbacks(older: Build<'_>) {
     assert_eq!(text(&ok(cluster.kvctl_via(1, &["get", "n", "-k", "counts"]))), "3");
 
     // A directory with an active level is refused, and left intact.
-    cluster.nodes[2].kill();
+    wait_for_member_levels(&cluster, 2, &[NEWEST; 3]);
+    assert!(cluster.nodes[2].stop().success());
     older.install(&mut cluster.nodes[2]);
     assert!(!cluster.nodes[2].try_start());
     let reason = match older {

@@ -12,7 +12,6 @@ use crate::cluster::node::{Cluster, Node, presence};
 use crate::dynamo::feature::{Announcement, Level, Readiness};
 use crate::dynamo::node::Uid;
 use crate::errors::{self, Failure};
-use futures_util::future::join_all;
 use prost::Message;
 use proto::v1::{self, Beat, Stamp, answer, call};
 use std::sync::Arc;
@@ -39,7 +38,7 @@ pub fn load(node: &Node) {
     }
 }
 
-/// Persists, exchanges and activates until the node stops. Idle while nothing changes.
+/// Exchanges announcements and activates levels until the node stops. Idle while nothing changes.
 pub async fn run(node: Arc<Node>) {
     let mut layouts = node.layouts.changes();
     loop {
@@ -67,12 +66,10 @@ async fn round(node: &Arc<Node>, cluster: &Cluster) -> bool {
         commit: proto::build::COMMIT.into(),
     };
     features.restore(node.uid, own);
-    let (lowest, unsaved) = features.refresh(cluster, node.uid);
-    let saving = unsaved.iter().map(|(uid, announcement)| {
-        let bytes = announcement.as_ref().map(|it| to_wire(*uid, it).encode_to_vec());
-        node.store.put_fact(&fact_name(*uid), bytes.unwrap_or_default())
-    });
-    join_all(saving).await; // a store that fails stops the node
+    let (lowest, former_members) = features.refresh(cluster, node.uid);
+    for uid in former_members {
+        drop(node.store.put_fact(&fact_name(uid), Vec::new()));
+    }
 
     let differs = |peer: &&Arc<Peer>| {
         peer.is_usable() && peer.announcements_digest().is_some_and(|it| it != features.digest())
@@ -150,7 +147,7 @@ pub fn on_heartbeat(node: &Node, peer: &Peer, start: u64, beat: &Beat) {
         version: truncated(&beat.version),
         commit: truncated(&beat.commit),
     };
-    node.features.record(peer.uid, announcement);
+    record(node, peer.uid, announcement);
     if beat.announcements_digest != 0 && beat.announcements_digest != node.features.digest() {
         node.features.changed.notify_one();
     }
@@ -166,7 +163,7 @@ pub async fn check_message(node: &Arc<Node>, from: Uid, stamp: &Stamp) -> Result
         // Its heartbeats are rejected too, so this is how operators learn its level.
         let start = stamp.start.as_ref().map_or(0, |start| start.count);
         let (version, commit) = Default::default();
-        features.record(from, Announcement { start, level, version, commit });
+        record(node, from, Announcement { start, level, version, commit });
         return Err(refused);
     }
     let theirs = Level::from_wire(stamp.active_level);
@@ -225,9 +222,16 @@ fn merge(node: &Node, theirs: &v1::Announcements) {
     for announcement in &theirs.members {
         let uid = Uid::from_slice(&announcement.uid);
         if let Some(uid) = uid.filter(|uid| cluster.peers.contains_key(uid)) {
-            node.features.record(uid, from_wire(announcement));
+            record(node, uid, from_wire(announcement));
         }
     }
+}
+
+/// Does not wait for the disk: an announcement lost in a crash can only delay activation.
+fn record(node: &Node, member: Uid, announcement: Announcement) {
+    node.features.record(member, announcement, |it| {
+        drop(node.store.put_fact(&fact_name(member), to_wire(member, it).encode_to_vec()));
+    });
 }
 
 fn fact_name(member: Uid) -> String {

@@ -6,7 +6,6 @@ use crate::dynamo::feature::{Announcement, Announcements, Feature, Level};
 use crate::dynamo::node::Uid;
 use crate::errors::Failure;
 use proto::v1::{ErrorCode, ErrorDetail, Outcome};
-use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
@@ -24,14 +23,7 @@ pub struct Features {
     /// Cached from `known` for the request path and for heartbeats.
     lowest: AtomicU32,
     digest: AtomicU64,
-    known: Mutex<Known>,
-}
-
-#[derive(Default)]
-struct Known {
-    announcements: Announcements,
-    /// Members whose announcement has changed since it was last persisted.
-    unsaved: BTreeSet<Uid>,
+    known: Mutex<Announcements>,
 }
 
 impl Features {
@@ -67,42 +59,47 @@ impl Features {
         self.digest.load(Ordering::Relaxed)
     }
 
-    /// Records a member's announcement unless a later one is known.
-    pub fn record(&self, member: Uid, announcement: Announcement) {
+    /// Records a member's announcement unless a later one is known. `save` is called under the lock, so
+    /// that announcements are persisted in order.
+    pub fn record(
+        &self,
+        member: Uid,
+        announcement: Announcement,
+        save: impl FnOnce(&Announcement),
+    ) {
         let mut known = self.lock();
-        if known.announcements.merge(member, announcement) {
-            known.unsaved.insert(member);
+        if known.merge(member, announcement.clone()) {
+            save(&announcement);
             self.changed.notify_one();
         }
     }
 
-    /// Records an announcement that was read from disk.
+    /// Records an announcement that does not need to be persisted.
     pub fn restore(&self, member: Uid, announcement: Announcement) {
-        self.lock().announcements.merge(member, announcement);
+        self.lock().merge(member, announcement);
     }
 
     /// A copy of all known announcements.
     pub fn announcements(&self) -> Announcements {
-        self.lock().announcements.clone()
+        self.lock().clone()
     }
 
     /// The announcement of a peer's latest known start.
     pub fn announcement(&self, cluster: &Cluster, peer: Uid) -> Option<Announcement> {
         let last_start = cluster.peers.get(&peer)?.seen().map_or(0, |start| start.count);
-        self.lock().announcements.current(peer, last_start).cloned()
+        self.lock().current(peer, last_start).cloned()
     }
 
     /// Drops former members and recomputes the cached values. Returns the lowest level among the
-    /// members, and the announcements to persist (`None`: delete).
-    pub fn refresh(&self, cluster: &Cluster, me: Uid) -> (Level, Vec<(Uid, Option<Announcement>)>) {
+    /// members, and the members that were dropped.
+    pub fn refresh(&self, cluster: &Cluster, me: Uid) -> (Level, Vec<Uid>) {
         let lowest = self.peer_levels(cluster).map(|(_, level)| level);
         let lowest = lowest.fold(self.supported, Level::min);
         self.lowest.store(lowest.0, Ordering::Relaxed);
-        let Known { announcements, unsaved } = &mut *self.lock();
-        unsaved.extend(announcements.retain(|uid| uid == me || cluster.peers.contains_key(&uid)));
-        self.digest.store(announcements.digest(), Ordering::Relaxed);
-        let unsaved = std::mem::take(unsaved).into_iter();
-        (lowest, unsaved.map(|uid| (uid, announcements.current(uid, 0).cloned())).collect())
+        let mut known = self.lock();
+        let former = known.retain(|uid| uid == me || cluster.peers.contains_key(&uid));
+        self.digest.store(known.digest(), Ordering::Relaxed);
+        (lowest, former)
     }
 
     /// The error for a feature that is not usable yet. It names the members to upgrade.
@@ -131,7 +128,7 @@ impl Features {
         })
     }
 
-    fn lock(&self) -> MutexGuard<'_, Known> {
+    fn lock(&self) -> MutexGuard<'_, Announcements> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
