@@ -304,7 +304,7 @@ fn a_release_is_supported_until_the_next_level_is_active() {
     if released_level() == 2 {
         return upgrade_with_rollbacks(Build::Released(&old));
     }
-    // Level 1 cannot be rolled back to, and cannot decode what level 2 added.
+    // Level 1 cannot decode what level 2 added.
     let mut cluster = Cluster::start_with(3, |node| Build::Released(&old).install(node));
     Build::Held.restart(&mut cluster.nodes[0]);
     wait_for_member_levels(&cluster, 0, &[2, 1, 1]);
@@ -314,6 +314,22 @@ fn a_release_is_supported_until_the_next_level_is_active() {
     for args in gated {
         assert_refused(cluster.kvctl_via(0, args), "not supported by n2, n3");
     }
+
+    // Rolling back to level 1 takes an empty data directory.
+    let newer = cluster.dir().join("newer");
+    let n1 = &mut cluster.nodes[0];
+    assert!(n1.stop().success());
+    Build::Released(&old).install(n1);
+    assert!(!n1.try_start() && n1.log().contains("has format 4"), "{}", n1.log());
+    fs::rename(&n1.data_dir, newer).unwrap();
+    n1.start();
+    let n1 = format!("n1={}", n1.address);
+    cluster.wait_until_up(1, &["n2", "n3"]);
+    let replace = ["nodes", "replace", "n1", "--dead", "--with", &n1, "--force=data-loss", "--yes"];
+    ok(cluster.kvctl_via(1, &replace));
+    ok(cluster.kvctl(&["put", "back", "again", "--w", "3"]));
+
+    Build::Held.restart(&mut cluster.nodes[0]);
     cluster.nodes[1..].iter_mut().for_each(|node| Build::Current.restart(node));
     eventually("level 2", || (cluster_level(&cluster, 0) == Some(2)).then_some(()));
     cluster.wait_until_up(0, &["n1", "n2", "n3"]);
