@@ -25,7 +25,7 @@ const REQUESTS_PER_PHASE: usize = 120;
 
 const LOCK_TTL: Duration = Duration::from_millis(400);
 
-/// The documented limit for the delay of an expiry, for a replica that received the put.
+/// The documented limit for the delay of an expiry, for N = 3.
 const EXPIRY_DELAY_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, Debug)]
@@ -352,26 +352,22 @@ fn check_locks(acquired: Vec<Exchange>) {
 /// A lock that all replicas hold when they crash expires within the documented bounds.
 fn check_expiry_after_restart(cluster: &mut Cluster, observer: &mut Client) {
     const TTL: Duration = Duration::from_secs(3);
-    tests::one_of_three("a lock to expire in time", || {
-        let put = eventually("the lock to be acquired", || {
-            let put = observer.request("PUT", "locks/last?w=3&", Some(("kvd-ttl", "3s")), "held");
-            Some(put).filter(|put| status(put) == Some(204))
-        });
-        cluster.nodes.iter_mut().for_each(Node::kill);
-        cluster.nodes.iter_mut().for_each(Node::start);
-        (0..NODES.len()).for_each(|node| cluster.wait_until_up(node, &NODES));
-        let (restarted, mut last_held) = (observer.shared.began.elapsed(), Duration::ZERO);
-        let released = eventually("the lock to expire", || {
-            let get = observer.get("locks/last?");
-            if status(&get) == Some(200) {
-                last_held = get.sent;
-            }
-            (status(&get) == Some(404)).then_some(get.answered)
-        });
-        assert!(released >= put.sent + TTL, "the lock expired after {:?}", released - put.sent);
-        match last_held <= restarted + TTL + EXPIRY_DELAY_MAX {
-            true => Ok(()),
-            false => Err(format!("still held {:?} after the restart", last_held - restarted)),
-        }
+    let put = eventually("the lock to be acquired", || {
+        let put = observer.request("PUT", "locks/last?w=3&", Some(("kvd-ttl", "3s")), "held");
+        Some(put).filter(|put| status(put) == Some(204))
     });
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    cluster.nodes.iter_mut().for_each(Node::start);
+    (0..NODES.len()).for_each(|node| cluster.wait_until_up(node, &NODES));
+    let (restarted, mut last_held) = (observer.shared.began.elapsed(), Duration::ZERO);
+    let released = eventually("the lock to expire", || {
+        let get = observer.get("locks/last?");
+        if status(&get) == Some(200) {
+            last_held = get.sent;
+        }
+        (status(&get) == Some(404)).then_some(get.answered)
+    });
+    assert!(released >= put.sent + TTL, "the lock expired after {:?}", released - put.sent);
+    let held_for = last_held.saturating_sub(restarted);
+    assert!(held_for <= TTL + EXPIRY_DELAY_MAX, "still held {held_for:?} after the restart");
 }
