@@ -5,6 +5,7 @@ use super::tree::Tree;
 use crate::clock;
 use crate::cluster::node::Node;
 use crate::cluster::request::register;
+use crate::dynamo::layout::Keyspace;
 use crate::dynamo::preference;
 use crate::dynamo::register::Register;
 use crate::dynamo::register::change::end_after;
@@ -32,18 +33,28 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Does so as long as the node runs.
 pub async fn run(node: Arc<Node>, tree: Arc<Tree>) {
-    let mut found = None;
+    tokio::join!(end_expired(&node), find_periodically(&node, &tree));
+}
+
+async fn find_periodically(node: &Arc<Node>, tree: &Tree) {
+    loop {
+        let is_needed = node
+            .cluster()
+            .is_ok_and(|it| it.layout.keyspaces().values().any(Keyspace::is_linearizable));
+        // The expiry index omits the memtable, which after a restart holds the most recent locks.
+        if is_needed && tree.freshen().await.is_ok() {
+            find(node, tree).await;
+            tokio::time::sleep(FIND_EVERY).await;
+        }
+        tokio::time::sleep(EVERY).await;
+    }
+}
+
+async fn end_expired(node: &Arc<Node>) {
     loop {
         tokio::time::sleep(EVERY).await;
         let Ok(cluster) = node.cluster() else { continue };
-        if !cluster.layout.keyspaces().values().any(|it| it.is_linearizable()) {
-            continue;
-        }
         let now = clock::now();
-        if found.is_none_or(|at| now >= at + FIND_EVERY) {
-            found = Some(now);
-            find(&node, &tree).await;
-        }
         let mut due = Vec::new();
         for (key, lease) in node.leases.over() {
             let parties = preference::parties(&cluster.history, key.keyspace(), key.token(), None);
@@ -58,14 +69,11 @@ pub async fn run(node: Arc<Node>, tree: Arc<Tree>) {
         }
         let ending: Vec<_> = due
             .into_iter()
-            .map(|(key, lease)| {
-                let node = &node;
-                async move {
-                    match register::end(node, &key, lease.name, clock::now() + TIMEOUT).await {
-                        Ok(()) => node.leases.forget(&key, lease),
-                        Err(why) => {
-                            tracing::debug!(why = why.what, "a value whose time is over stays")
-                        }
+            .map(|(key, lease)| async move {
+                match register::end(node, &key, lease.name, clock::now() + TIMEOUT).await {
+                    Ok(()) => node.leases.forget(&key, lease),
+                    Err(why) => {
+                        tracing::debug!(why = why.what, "a value whose time is over stays")
                     }
                 }
             })
