@@ -267,8 +267,8 @@ fn start_loads(cluster: &Cluster, seed: u64) -> Vec<Load> {
 }
 
 fn inject(fault: Fault, (net, cluster): (&Net, &mut Cluster), rng: &mut Rng, shared: &Shared) {
-    let let_clients_run = || {
-        let enough = shared.requests.load(Ordering::Relaxed) + REQUESTS_PER_PHASE;
+    let let_clients_run = |phases: usize| {
+        let enough = shared.requests.load(Ordering::Relaxed) + phases * REQUESTS_PER_PHASE;
         eventually("clients to run", || {
             (shared.requests.load(Ordering::Relaxed) >= enough).then_some(())
         });
@@ -284,7 +284,8 @@ fn inject(fault: Fault, (net, cluster): (&Net, &mut Cluster), rng: &mut Rng, sha
         Fault::Crash => cluster.nodes[one].kill(),
         Fault::FullRestart => cluster.nodes.iter_mut().for_each(Node::kill),
     }
-    let_clients_run();
+    // Some faults end before the failure detector notices them, and some outlast it.
+    let_clients_run(if rng.percent(50) { 1 } else { 6 });
     match fault {
         Fault::Pause => cluster.nodes[one].signal(Signal::CONT),
         Fault::CutLink | Fault::Partition => net.heal(),
@@ -292,7 +293,7 @@ fn inject(fault: Fault, (net, cluster): (&Net, &mut Cluster), rng: &mut Rng, sha
         Fault::FullRestart => cluster.nodes.iter_mut().for_each(Node::start),
     }
     (0..NODES.len()).for_each(|node| cluster.wait_until_up(node, &NODES));
-    let_clients_run();
+    let_clients_run(1);
 }
 
 fn check_registers(steps: &[(usize, Step)]) {
