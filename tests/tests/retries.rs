@@ -259,3 +259,24 @@ fn kvctl_puts_a_key_whose_replicas_are_all_down() {
     assert_eq!(kvctl(&["put", &key, "v"]).status.code(), Some(0));
     assert_eq!(kvctl(&["get", &key]).stdout, b"v");
 }
+
+/// A list that merely picked the newest copy could show a proposal that was never decided.
+#[test]
+fn a_list_decides_a_key_on_which_the_replicas_disagree() {
+    let mut cluster = with_locks();
+    assert_eq!(request(&cluster.nodes[0], "PUT", "k?w=3", &[], "old").status, 204);
+    cluster.nodes.iter_mut().for_each(|node| node.env.push(("KVD_REPAIR_EVERY", "off".into())));
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    cluster.nodes[..2].iter_mut().for_each(Node::start);
+    eventually("a put without n3", || {
+        (request(&cluster.nodes[0], "PUT", "k", &[], "new").status == 204).then_some(())
+    });
+    cluster.nodes[1].kill();
+    cluster.nodes[2].start();
+    let list = eventually("a complete list", || {
+        let list = ask(&cluster.nodes[0].address, ("GET", "/v1/kv/locks?complete=true"), &[], b"");
+        Some(list).filter(|list| list.status == 200)
+    });
+    assert_eq!(list.json()["values"][0]["value"], "new");
+    assert_eq!(cluster.copy_in("locks", 2, "n3", b"k").copies[0].value, "new");
+}

@@ -4,32 +4,24 @@
 use super::ask::{Asked, DAMAGED, Part, Said, ask, ask_replicas, is_damaged};
 use super::budget::Budget;
 use super::found::{Found, Heard};
-use super::{Scans, rank_of};
+use super::{Scans, divergent, rank_of};
 use crate::clock;
 use crate::cluster::members::exchange::catch_up;
 use crate::cluster::node::lane::CallError;
 use crate::cluster::node::{Cluster, Known};
 use crate::cluster::replica::is_of_layout;
-use crate::cluster::request::get;
 use crate::dynamo::history::Coverage;
 use crate::dynamo::key::Key;
 use crate::dynamo::layout::{Keyspace, Mode};
 use crate::dynamo::node::Uid;
-use crate::dynamo::object::Object;
 use crate::dynamo::pages::Pages;
 use crate::dynamo::preference;
 use crate::dynamo::route;
-use crate::dynamo::scan::{Joined, Page, Place, Range, join};
+use crate::dynamo::scan::{Page, Place, Range, join};
 use crate::errors::{self, Failure};
 use bytes::Bytes;
-use futures_util::stream::{self, StreamExt};
-use proto::v1::GetRequest;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-
-/// Keys of a page that are read by themselves at once, at most.
-const READ_AT_ONCE: usize = 16;
 
 /// Before replicas are asked again that are others by now, though nothing new was learned.
 const LAYOUT_PAUSE: Duration = Duration::from_millis(10);
@@ -142,40 +134,12 @@ impl Group {
         let known = Known { newest: self.cluster.layout.id(), sets: parties.sets.into() };
         let mut joined = join(keyspace, pages, self.range.order);
         joined.truncate(keyspace, self.found.room(), self.found.now_ms);
-        let page = self.settle(joined).await?;
+        let page = divergent::resolve(&self.scans.node, &self.keyspace.name, joined, self.deadline)
+            .await?;
         let now = self.scans.node.cluster()?;
         match is_strict && now.covers(&self.place, &known) != Coverage::Known {
             true => Ok((Outcome::Stale(self.scans.node.uid), heard)),
             false => Ok((Outcome::Page(page), heard)),
         }
-    }
-
-    /// Of what the replicas do not all have alike nobody knows yet what later reads will show: a get finds
-    /// out, and sees to it.
-    async fn settle(&self, joined: Joined) -> Result<Page, Failure> {
-        let Joined { mut page, unlike } = joined;
-        let (node, name) = (&self.scans.node, &self.keyspace.name);
-        let read = |key: Bytes| async move {
-            let left = self.deadline.saturating_duration_since(clock::now());
-            let request = GetRequest {
-                keyspace: name.clone(),
-                key: key.clone(),
-                timeout_ms: (left.as_millis() as u32).max(1),
-                ..GetRequest::default()
-            };
-            let object = get::joined(node, &request, clock::now()).await?;
-            Ok::<_, Failure>((key, object))
-        };
-        let mut reads = stream::iter(unlike.into_iter().map(read)).buffer_unordered(READ_AT_ONCE);
-        let mut settled: BTreeMap<Bytes, Object> = BTreeMap::new();
-        while let Some(read) = reads.next().await {
-            settled.extend([read?]);
-        }
-        for (key, object) in &mut page.entries {
-            if let Some(settled) = settled.remove(key) {
-                *object = settled;
-            }
-        }
-        Ok(page)
     }
 }

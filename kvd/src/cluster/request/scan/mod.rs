@@ -2,6 +2,7 @@
 
 mod ask;
 mod budget;
+mod divergent;
 mod found;
 mod group;
 mod walk;

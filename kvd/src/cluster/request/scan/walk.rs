@@ -4,7 +4,7 @@
 use super::ask::{Asked, DAMAGED, Part, Said, ask, ask_replicas, is_damaged};
 use super::budget::Budget;
 use super::found::{Found, Heard};
-use super::{Scans, rank_of};
+use super::{Scans, divergent, rank_of};
 use crate::clock;
 use crate::cluster::node::Cluster;
 use crate::cluster::node::lane::CallError;
@@ -95,13 +95,18 @@ impl Walk {
         let is_whole = |page: &&Page| page.entries.iter().all(|(_, copy)| !copy.is_partial());
         let whole = pages.iter().filter(is_whole).count();
         let heard = Heard { missing, complete: whole >= needed };
-        match heard.complete || !self.require_complete {
-            true => Ok((join(keyspace, pages, Order::Ascending).page, heard)),
-            false => {
-                let why = heard.reasons(&self.cluster);
-                Err(errors::scan_unmet(partition, (whole, parties.r), &why))
-            }
+        if !heard.complete && self.require_complete {
+            let why = heard.reasons(&self.cluster);
+            return Err(errors::scan_unmet(partition, (whole, parties.r), &why));
         }
+        let mut joined = join(keyspace, pages, Order::Ascending);
+        if !heard.complete || !self.keyspace.is_linearizable() {
+            return Ok((joined.page, heard));
+        }
+        // The newest copy of a register may be a proposal that was never decided.
+        joined.truncate(keyspace, self.found.room(), self.found.now_ms);
+        let (node, name) = (&self.scans.node, &self.keyspace.name);
+        Ok((divergent::resolve(node, name, joined, self.deadline).await?, heard))
     }
 
     fn ask(
