@@ -312,6 +312,7 @@ fn a_rejected_request_stores_nothing() {
         ("POST", "locks/k?add=1", Some(("kvd-ttl", "1h")), "", 400),
         ("POST", "locks/k?add=1", None, "5", 400),
         ("PUT", "locks/k", Some(("content-range", "bytes 0-0/9")), "2", 400),
+        ("PUT", "locks/k", Some(("kvd-tll", "1h")), "2", 400),
         ("DELETE", "locks/k", Some(("kvd-ttl", "1h")), "", 400),
     ] {
         let response = kv(&cluster, method, path, &Vec::from_iter(header), body);

@@ -68,7 +68,7 @@ pub(crate) struct Which {
     /// As `backup list` names it [default: the newest]
     #[arg(long, value_name = "BACKUP")]
     pub backup: Option<String>,
-    /// Accept the backup although this check fails
+    /// Accept the backup even if this check fails
     #[arg(long, value_enum, value_name = "CHECK")]
     pub force: Option<BackupCheck>,
 }

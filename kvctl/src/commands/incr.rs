@@ -22,6 +22,9 @@ pub(super) struct Answer {
     /// As text: it may not fit a script's numbers.
     number: String,
     context: String,
+    /// In a linearizable keyspace: increases with each write of the key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    revision: Option<String>,
 }
 
 pub(crate) async fn run(
@@ -56,6 +59,7 @@ pub(crate) async fn run(
         keyspace: settings.keyspace.clone(),
         number: reply.number.to_string(),
         context: context::to_text(&reply.context),
+        revision: (reply.revision > 0).then(|| reply.revision.to_string()),
     };
     output::print_json(settings, &answer)?;
     Ok(Exit::Ok)

@@ -133,7 +133,7 @@ async fn run(
         }
     };
     let mut not_read =
-        errors::of_a_read(errors::overloaded("the response has no room for this key"));
+        errors::of_a_read(errors::overloaded("this key would exceed the response size limit"));
     let mut got = Vec::new();
     if !gets.is_empty() {
         let request = GetManyRequest { keyspace, keys: gets.clone(), r, timeout_ms };

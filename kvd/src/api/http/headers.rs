@@ -14,6 +14,21 @@ const RETRY: HeaderName = HeaderName::from_static("kvd-retry");
 /// The TTL of a value.
 const TTL: HeaderName = HeaderName::from_static("kvd-ttl");
 
+/// The request options, followed by the response headers that a client may copy into a request. Any other
+/// `Kvd-` header is a misspelled option or one from a later release.
+const KNOWN: [&str; 10] = [
+    "context",
+    "request-id",
+    "retry",
+    "ttl",
+    "expires-at-ms",
+    "failed",
+    "missing",
+    "next",
+    "revision",
+    "values",
+];
+
 /// An HTTP operation on keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Operation {
@@ -61,6 +76,13 @@ impl Options {
     /// Parses the options, and rejects those that the operation does not support.
     pub(super) fn of(headers: &HeaderMap, operation: Operation) -> Result<Self, Failure> {
         use Operation::{Batch, Delete, Get, List, Put, Touch};
+        let is_unknown = |name: &&HeaderName| {
+            name.as_str().strip_prefix("kvd-").is_some_and(|option| !KNOWN.contains(&option))
+        };
+        if let Some(name) = headers.keys().find(is_unknown) {
+            let why = "the options are Kvd-Context, Kvd-Request-Id, Kvd-Retry and Kvd-Ttl";
+            return Err(errors::argument(&format!("unknown header {name}"), why));
+        }
         let request_id = request_id(headers)?;
         let options = Self {
             context: context(headers)?,
@@ -110,7 +132,7 @@ impl Options {
 }
 
 fn invalid(name: &str, why: impl Into<String>) -> Failure {
-    errors::argument(&format!("{name} is not allowed"), why)
+    errors::argument(&format!("invalid {name} header"), why)
 }
 
 /// The value of a header that may appear only once.

@@ -210,6 +210,9 @@ async fn add(
     let request = AddRequest { keyspace, key, by, timeout_ms, request_id, retry: is_retry };
     let reply = followed::add(daemon, take(&mut head.extensions), request).await?;
     let mut answer = bytes(reply.number.to_string().into(), "text/plain", false);
+    if reply.revision > 0 {
+        answer.headers_mut().insert(REVISION, reply.revision.into());
+    }
     add_context(&mut answer, &reply.context);
     Ok(answer)
 }

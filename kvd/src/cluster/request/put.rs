@@ -71,7 +71,11 @@ pub async fn add(
         Ok(_) => node.stats.put_latency.add(started.elapsed()),
         Err(failure) => node.stats.count_failure(failure),
     }
-    outcome.map(|reply| AddReply { number: reply.number, context: reply.context })
+    outcome.map(|WriteReply { number, context, revision, .. }| AddReply {
+        number,
+        context,
+        revision,
+    })
 }
 
 /// Gives a key's value another time to live, as was asked at `started`: puts it again, in place of itself. Where

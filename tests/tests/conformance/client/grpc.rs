@@ -50,6 +50,7 @@ pub(super) async fn send(client: &Client, request: &Request) -> Result<Vec<Respo
             let add = v1::AddRequest { keyspace, key, by, timeout_ms, request_id, retry };
             kv.add(add).await.map(tonic::Response::into_inner).map(|reply| Response {
                 sum: Some(reply.number),
+                revision: Some(reply.revision),
                 context: Some(reply.context),
                 ..Response::default()
             })

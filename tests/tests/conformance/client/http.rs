@@ -33,9 +33,11 @@ pub(super) async fn send(
     let is_read = matches!(request.op, Op::Get | Op::Head);
     let response = match answer.status {
         200 if request.op == Op::Batch => return batch_responses(&answer),
-        200 if request.op == Op::Add => {
-            Response { sum: text(&answer.body).parse().ok(), ..Response::default() }
-        }
+        200 if request.op == Op::Add => Response {
+            revision: Some(number("kvd-revision")),
+            sum: text(&answer.body).parse().ok(),
+            ..Response::default()
+        },
         200 if is_read => {
             let value = Value {
                 bytes: (request.op == Op::Get).then(|| answer.body.clone().into()),

@@ -130,6 +130,7 @@ fn succeeded(request: &Request, output: &Output) -> Result<Vec<Response>, String
             ..Response::default()
         },
         Op::Add => Response {
+            revision: Some(json_number(&first["revision"]).unwrap_or(0)),
             sum: first["number"].as_str().and_then(|number| number.parse().ok()),
             context: json_context(&first),
             ..Response::default()

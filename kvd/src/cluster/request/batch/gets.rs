@@ -229,7 +229,7 @@ impl Reader {
                 let held_by = match self.keyspace.is_linearizable() {
                     // A linearizable read lists no replicas, but only returns what a majority holds.
                     true => usize::from(self.keyspace.w),
-                    // A fallback that answers holds nothing for certain.
+                    // A fallback's response does not prove that it stores the value.
                     false => replicas.iter().filter(|it| it.verdict() == Verdict::Match).count(),
                 };
                 let found = GetReply { siblings, context, ..GetReply::default() };
