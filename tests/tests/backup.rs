@@ -384,7 +384,7 @@ fn invalid_quorum_options_are_rejected_before_anything_is_written() {
     succeeds(&cluster, "put k old");
     backup(&cluster, dir.path(), &[]);
     succeeds(&cluster, "put k new");
-    for option in ["--sloppy", "--w 3", "--w 0"] {
+    for option in ["--sloppy", "--w 4", "--w 0"] {
         exits(&load(&cluster, &format!("-k locks {option}"), &rows(0..1, "v")), 2);
         let restore = format!("backup restore {} --yes {option}", dir.path().display());
         exits(&kvctl(&cluster, &restore), 2);

@@ -158,7 +158,10 @@ fn an_earlier_expired_value_does_not_take_a_later_delete_with_it() {
     eventually("the values to expire", || {
         (ask(&address, ("GET", "/v1/kv/s/marker"), &[], b"").status == 404).then_some(())
     });
-    ok(cluster.kvctl(&["gc", "run"])); // checkpoints the expiry index
+    // It exits 12 while a layout change is open or a node is not yet connected.
+    let run_gc =
+        |cluster: &Cluster| run(cluster.kvctl(&["gc", "run"])).status.success().then_some(());
+    eventually("a checkpoint of the expiry index", || run_gc(&cluster));
     write("PUT", "replaced?w=3", &[]);
     let client = cluster.client(0);
     let (keyspace, key) = ("s".to_owned(), "sibling".into());
@@ -179,7 +182,7 @@ fn an_earlier_expired_value_does_not_take_a_later_delete_with_it() {
 
     cluster.nodes[2].start();
     eventually("the tombstones to be reaped", || {
-        ok(cluster.kvctl(&["gc", "run"]));
+        run_gc(&cluster)?;
         (records(&cluster)? == 0).then_some(())
     });
 }

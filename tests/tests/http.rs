@@ -306,7 +306,7 @@ fn a_rejected_request_stores_nothing() {
         ("POST", "locks?r=x", None, &with_get[..], 400),
         ("POST", "locks?r=4", None, &with_get, 400),
         ("POST", "locks", None, &format!("{put}{too_many}"), 413),
-        ("POST", "locks", Some(("content-length", "20000000")), "", 413),
+        ("POST", "locks", None, &format!("{put}{}", " ".repeat(16 << 20)), 413),
         ("POST", "locks", Some(("if-none-match", "*")), put, 400),
         ("POST", "locks/k?add=1", Some(("if-match", &etag[..])), "", 400),
         ("POST", "locks/k?add=1", Some(("kvd-ttl", "1h")), "", 400),

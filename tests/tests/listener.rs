@@ -46,9 +46,10 @@ fn an_upload_that_times_out_is_reported_in_http_with_its_true_outcome() {
     }
     assert_eq!(get(address, KEY).status, 404);
 
-    // An add does not read its body, so it is applied although the body never arrives.
+    // An add is rejected for having a body, and is not applied while the body is outstanding.
     let added = stalled_upload(address, ("POST", &format!("{KEY}?add=7")), "grpc-timeout: 5S\r\n");
-    assert_eq!((added.status, &added.body[..]), (200, &b"7"[..]), "{added:?}");
+    assert_fails(&added, 400, "not_applied");
+    assert_eq!(get(address, KEY).status, 404);
 
     let grpc = format!("{timeout}content-type: application/grpc\r\n");
     let cancelled = stalled_upload(address, ("POST", "/kvd.v1.Kv/Put"), &grpc);

@@ -105,7 +105,10 @@ impl<'a> Client<'a> {
             let headers: Vec<_> = headers.into_iter().chain(header).collect();
             let address = &self.shared.addresses[self.rng.below(NODES.len())];
             let attempt = self.runtime.block_on(async {
-                let mut connection = Connection::open(address).await.ok()?;
+                // Connecting blocks once the accept queue of a paused node is full.
+                let open =
+                    tokio::time::timeout(Duration::from_millis(700), Connection::open(address));
+                let mut connection = open.await.ok()?.ok()?;
                 let ask = connection.ask((method, &path), &headers, body.as_bytes());
                 Some(tokio::time::timeout(Duration::from_millis(700), ask).await)
             });

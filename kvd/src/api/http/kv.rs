@@ -109,6 +109,7 @@ async fn get(
             if is_cached {
                 *answer.status_mut() = StatusCode::NOT_MODIFIED;
                 answer.headers_mut().remove(CONTENT_LENGTH);
+                answer.headers_mut().remove(CONTENT_TYPE);
             }
             if only.revision > 0 {
                 answer.headers_mut().insert(REVISION, only.revision.into());

@@ -6,6 +6,7 @@ pub mod get;
 pub mod put;
 pub mod register;
 pub mod scan;
+mod ttl;
 mod under_way;
 pub mod value;
 mod write;

@@ -1,6 +1,7 @@
 //! A client's put or delete: as it came, and checked.
 
 use super::get;
+use super::ttl::ttl_ms;
 use crate::clock;
 use crate::cluster::node::lane::Lane;
 use crate::cluster::node::peer::Peer;
@@ -20,7 +21,6 @@ use crate::dynamo::write::WriteSpec;
 use crate::errors::{self, Failure};
 use crate::storage::record::value_checksum;
 use bytes::Bytes;
-use proto::ttl;
 use proto::v1::{CoordinateCall, DeleteRequest, GetRequest, PutRequest, coordinate_call};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -238,17 +238,6 @@ impl ClientWrite {
         };
         let rank = checked.intent.record.rank.map_or(0, |rank| rank.0);
         CoordinateCall { write: Some(write), rank, is_above: checked.is_above }
-    }
-}
-
-/// The TTL of a write that requests this one, or that leaves it to the keyspace. `None` means no expiry.
-pub(super) fn ttl_ms(keyspace: &Keyspace, asked: Option<u64>) -> Result<Option<u64>, Failure> {
-    match keyspace.ttl_of(asked).ok_or_else(|| errors::ttl_too_long(keyspace))? {
-        0 => Ok(None),
-        ttl_ms if ttl_ms > ttl::TTL_MS_MAX => {
-            Err(errors::argument("the ttl is not allowed", format!("it has to be {}", ttl::WANTED)))
-        }
-        ttl_ms => Ok(Some(ttl_ms)),
     }
 }
 

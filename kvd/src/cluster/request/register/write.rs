@@ -3,7 +3,7 @@
 use super::decide::Wanted;
 use crate::clock;
 use crate::cluster::node::{Cluster, Node};
-use crate::cluster::request::{value, write};
+use crate::cluster::request::{ttl, value};
 use crate::dynamo::feature::Feature;
 use crate::dynamo::key::Key;
 use crate::dynamo::layout::Keyspace;
@@ -149,7 +149,7 @@ impl Write {
                 }
             }
         };
-        let ends_ms = |asked| Ok::<_, Failure>(write::ttl_ms(keyspace, asked)?.map(end_after));
+        let ends_ms = |asked| Ok::<_, Failure>(ttl::ttl_ms(keyspace, asked)?.map(end_after));
         let nothing =
             |checksum| Record { value: None, request, checksum, rank: None, ends_ms: None };
         let (is_retry, condition, what) = match self {
