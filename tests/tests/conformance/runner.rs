@@ -4,7 +4,9 @@ use crate::client::Clients;
 use crate::model::{Call, State};
 use crate::request::{Action, Condition, Context, Item, Request, Response, Status, key_name};
 use crate::spec::Spec;
-use crate::step::{IdForm, KEYS, Keyspace, Kind, Op, SHORT_TTL_MS, Setting, Step, Transport};
+use crate::step::{
+    HOUR_MS, IdForm, KEYS, Keyspace, Kind, Op, SHORT_TTL_MS, Setting, Step, Transport, TtlPolicy,
+};
 use bytes::Bytes;
 use std::time::{Duration, Instant, SystemTime};
 use tests::{eventually, random_bytes};
@@ -124,9 +126,11 @@ impl<'a> Sequence<'a> {
                 earlier.map(|it| Request { node: self.node(step), is_retry: step.is_retry, ..it })
             }
             Op::Restore if self.backup.iter().flatten().all(Vec::is_empty) => {
-                // Give it something to restore.
-                for op in [Op::Load, Op::Backup, Op::Delete] {
-                    self.step(&Step { op, settings: Vec::new(), ..step.clone() })?;
+                // Give it something to restore, with an expiry that differs from the default.
+                let ttl_ms = if self.keyspace.ttl == TtlPolicy::Default { 0 } else { HOUR_MS / 2 };
+                let load = (Op::Load, vec![Setting::Ttl(ttl_ms)]);
+                for (op, settings) in [load, (Op::Backup, Vec::new()), (Op::Delete, Vec::new())] {
+                    self.step(&Step { op, settings, ..step.clone() })?;
                 }
                 return self.step(step);
             }
