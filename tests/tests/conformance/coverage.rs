@@ -17,13 +17,13 @@ enum Feature {
     Option(Opt),
 }
 
-/// An operation in a kind of keyspace, alone or with an option.
-type Cell = (Op, Kind, Option<Opt>);
+/// An operation through one transport in a kind of keyspace, alone or with an option.
+type Cell = (Op, Transport, Kind, Option<Opt>);
 
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Coverage {
     pairs: BTreeSet<(Feature, Feature)>,
-    /// True for a cell that the specification supports. Only a successful request covers it.
+    /// True for a cell that the specification supports.
     cells: BTreeMap<Cell, bool>,
 }
 
@@ -37,7 +37,7 @@ impl Coverage {
                 for at_replica in [false, true] {
                     all.pairs.extend(pairs(keyspace, (op, transport, at_replica), &options));
                 }
-                for cell @ (.., option) in cells(keyspace, op, &options) {
+                for cell @ (.., option) in cells(keyspace, (op, transport), &options) {
                     let accepts = |option| spec.accepts(op, option, transport, keyspace.kind);
                     let is_supported = spec.allows(op, keyspace) && option.is_none_or(accepts);
                     *all.cells.entry(cell).or_default() |= is_supported;
@@ -55,7 +55,7 @@ impl Coverage {
     pub(crate) fn gain(&self, keyspace: &Keyspace, step: &Step) -> usize {
         let (pairs, cells) = combinations(keyspace, step);
         pairs.iter().filter(|pair| self.pairs.contains(pair)).count()
-            + cells.iter().filter(|cell| self.cells.contains_key(cell)).count()
+            + cells.iter().filter(|cell| self.is_covered_by(cell, step, None)).count()
     }
 
     /// Marks the combinations in a step as tested. `has_succeeded` is `None` for a planned step.
@@ -63,10 +63,19 @@ impl Coverage {
         let (pairs, cells) = combinations(keyspace, step);
         pairs.iter().for_each(|pair| _ = self.pairs.remove(pair));
         for cell in cells {
-            if has_succeeded != Some(false) || self.cells.get(&cell) == Some(&false) {
+            if self.is_covered_by(&cell, step, has_succeeded) {
                 self.cells.remove(&cell);
             }
         }
+    }
+
+    /// A supported cell needs a request that succeeds. A rejected cell needs one that has no other
+    /// option, because any of those could be the reason for the rejection.
+    fn is_covered_by(&self, cell: &Cell, step: &Step, has_succeeded: Option<bool>) -> bool {
+        self.cells.get(cell).is_some_and(|is_supported| match is_supported {
+            true => has_succeeded != Some(false),
+            false => step.settings.len() == cell.3.iter().len() && step.header.is_none(),
+        })
     }
 
     pub(crate) fn size(&self) -> String {
@@ -80,12 +89,12 @@ fn combinations(keyspace: &Keyspace, step: &Step) -> (Vec<(Feature, Feature)>, V
     }
     let options: Vec<Opt> = step.settings.iter().map(|setting| setting.option()).collect();
     let request = (step.op, step.transport, step.at_replica);
-    (pairs(keyspace, request, &options), cells(keyspace, step.op, &options))
+    (pairs(keyspace, request, &options), cells(keyspace, (step.op, step.transport), &options))
 }
 
-fn cells(keyspace: &Keyspace, op: Op, options: &[Opt]) -> Vec<Cell> {
+fn cells(keyspace: &Keyspace, (op, transport): (Op, Transport), options: &[Opt]) -> Vec<Cell> {
     let options = options.iter().copied().map(Some).chain([None]);
-    options.map(|option| (op, keyspace.kind, option)).collect()
+    options.map(|option| (op, transport, keyspace.kind, option)).collect()
 }
 
 fn pairs(

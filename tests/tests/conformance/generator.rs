@@ -61,7 +61,12 @@ impl Generator<'_> {
     fn any_step(&mut self) -> Step {
         let op = self.pick(&Op::SPECIFIED);
         let transport = self.pick(&self.spec.transports(op));
-        self.step(op, transport, 8)
+        let mut step = self.step(op, transport, 8);
+        let option = self.pick(&Opt::ALL);
+        if transport.can_send(op, option) && self.rng.percent(60) {
+            step.settings = vec![self.setting(op, transport, option)];
+        }
+        step
     }
 
     fn typical_step(&mut self) -> Step {
