@@ -285,11 +285,14 @@ impl<'a> Sequence<'a> {
             Op::Srem => one(Action::RemoveMember),
             Op::Batch => {
                 let second = Action::Put(format!("second {}", self.serial).into());
-                let second = Item { key: (key + step.variant) % KEYS, action: second };
+                // With a quorum of 1, an item need not see the earlier ones, so each has its own key.
+                let is_weak =
+                    step.settings.iter().any(|it| matches!(it, Setting::R(1) | Setting::W(1)));
+                let (written, read) = if is_weak { (1, 2) } else { (step.variant, 0) };
                 vec![
                     Item { key, action: Action::Put(value) },
-                    second,
-                    Item { key, action: Action::Read },
+                    Item { key: (key + written) % KEYS, action: second },
+                    Item { key: (key + read) % KEYS, action: Action::Read },
                 ]
             }
             Op::Load if reloads => restore(&self.dump.as_ref().unwrap().1),

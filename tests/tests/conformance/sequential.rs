@@ -77,6 +77,9 @@ fn work(spec: &Spec, mut clients: Clients, progress: &Mutex<Progress>, operation
                 for (step, has_succeeded) in steps.iter().zip(results).filter(|it| it.1.is_some()) {
                     shared.untested.record(&keyspace, step, has_succeeded);
                     shared.operations += 1;
+                    if shared.operations.is_multiple_of(100_000) {
+                        eprintln!("{} operations", shared.operations);
+                    }
                 }
                 shared.idle_keyspaces.push_back(keyspace);
             }
