@@ -116,7 +116,7 @@ impl<'a> Sequence<'a> {
                 if !self.keys[step.key].states[0].has_value() {
                     let (name, nodes) =
                         (key_name(&self.group, step.key), &self.keys[step.key].nodes);
-                    self.clients.await_collection(&self.keyspace.name, &name, &nodes[..3]);
+                    self.clients.await_collection(self.keyspace, &name, &nodes[..3]);
                 }
                 None
             }

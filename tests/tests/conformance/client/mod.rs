@@ -5,7 +5,7 @@ mod http;
 mod kvctl;
 
 use crate::request::{Request, Response, Status, key_name};
-use crate::step::{KEYS, Keyspace, Kind, Transport};
+use crate::step::{KEYS, Keyspace, Kind, Transport, TtlPolicy};
 use bytes::Bytes;
 use proto::client::Client;
 use proto::v1::replica_answer::Verdict;
@@ -13,6 +13,7 @@ use proto::v1::{DeleteRequest, GetRequest, LocateRequest, PutRequest, ReadCopyRe
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 use tests::http::Connection;
+use tests::process::{Kvctl, run};
 use tests::{PATIENCE, eventually};
 use tokio::runtime::{Builder, Runtime};
 use tonic::Code;
@@ -128,12 +129,17 @@ impl Clients {
         reply.into_inner().preference.iter().map(|located| position(&located.node)).collect()
     }
 
-    pub(crate) fn await_collection(&self, keyspace: &str, key: &str, replicas: &[usize]) {
-        let (keyspace, key) = (keyspace.into(), key.to_owned().into());
+    pub(crate) fn await_collection(&self, keyspace: &Keyspace, key: &str, replicas: &[usize]) {
+        // Otherwise the collector sees the tombstone only after the next periodic checkpoint.
+        run(Kvctl::new(self.dir.path(), &self.addresses[0], &["gc", "run"]));
+        // Under --ttl-max an expired value stays until the maximum TTL has passed as well.
+        let keeps_expired = keyspace.ttl == TtlPolicy::Max;
+        let (keyspace, key) = (keyspace.name.clone(), key.to_owned().into());
         let read = ReadCopyRequest { keyspace, key, ..ReadCopyRequest::default() };
         let is_gone = |node: &usize| {
             let copy = self.runtime.block_on(self.grpc[*node].admin().read_copy(read.clone()));
-            copy.unwrap().into_inner().copies.is_empty()
+            let copies = copy.unwrap().into_inner().copies;
+            copies.is_empty() || (keeps_expired && copies.iter().any(|it| !it.tombstone))
         };
         eventually("the tombstone to be collected", || replicas.iter().all(is_gone).then_some(()));
     }
