@@ -44,6 +44,7 @@ pub(crate) async fn run(
                 timeout_ms: server_ms(budget),
                 request_id: request_id.clone(),
                 retry: was_sent.swap(true, Ordering::Relaxed),
+                ttl_ms: None,
             };
             async move { client.kv().add(timed(request, budget)).await }
         })

@@ -374,6 +374,7 @@ fn part_of(cluster: &Cluster, call: &call::Body, since: Instant) -> Option<Part>
             Write::Put(put) => (&put.keyspace, &put.key),
             Write::Delete(delete) => (&delete.keyspace, &delete.key),
             Write::Add(add) => (&add.keyspace, &add.key),
+            Write::Touch(touch) => (&touch.keyspace, &touch.key),
         };
         part(Task::Coordinate, cluster.keyspace(keyspace).ok()?.id().0, Some(key), keys)
     };

@@ -71,6 +71,10 @@ pub enum Feature {
     /// Linearizable registers store a request history, in an object encoding that lower levels cannot
     /// decode.
     RequestHistory,
+    /// Objects carry mergeable metadata: typed counters, touches and actor retirement.
+    ObjectMetadata,
+    /// An increment may set the TTL of the counter that it creates, and does not extend an existing TTL.
+    CounterTtl,
 }
 
 impl Feature {
@@ -79,6 +83,7 @@ impl Feature {
         match self {
             Self::KeyspaceOptions | Self::Expiry | Self::Counters => Level(2),
             Self::RequestHistory => Level(3),
+            Self::ObjectMetadata | Self::CounterTtl => Level(4),
         }
     }
 
@@ -91,6 +96,8 @@ impl Feature {
             Self::Expiry => "a value with a TTL",
             Self::Counters => "an increment",
             Self::RequestHistory => "the request history of linearizable keys",
+            Self::ObjectMetadata => "object metadata for counters and touches",
+            Self::CounterTtl => "an increment with a TTL",
         }
     }
 }

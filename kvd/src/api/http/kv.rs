@@ -202,13 +202,13 @@ async fn add(
     key: Bytes,
 ) -> Result<Response<Body>, Failure> {
     let asked = Parameters::of(head.uri.query(), &["add", "timeout"])?;
-    let Options { request_id, is_retry, .. } = Options::of(&head.headers, Operation::Add)?;
+    let Options { request_id, is_retry, ttl_ms, .. } = Options::of(&head.headers, Operation::Add)?;
     let by = asked.number::<i64>("add")?.ok_or_else(|| {
         errors::argument("add is missing", "it says how much more there is to be: ?add=1")
     })?;
     require_no_body(head, body, "the increment belongs in the query: ?add=1").await?;
     let timeout_ms = asked.timeout_ms()?;
-    let request = AddRequest { keyspace, key, by, timeout_ms, request_id, retry: is_retry };
+    let request = AddRequest { keyspace, key, by, timeout_ms, request_id, retry: is_retry, ttl_ms };
     let reply = followed::add(daemon, take(&mut head.extensions), request).await?;
     let mut answer = bytes(reply.number.to_string().into(), "text/plain", false);
     if reply.revision > 0 {

@@ -75,6 +75,7 @@ fn sibling(dot: Dot, record: &Record, value: Bytes, context: Bytes) -> Sibling {
         expires_at_ms: record.ends_ms.unwrap_or(0),
         size: record.value.as_ref().map_or(0, Value::length) as u64,
         revision: 0,
+        is_counter: false,
     }
 }
 

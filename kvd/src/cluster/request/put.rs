@@ -60,9 +60,10 @@ pub async fn add(
     let outcome = match node.cluster()?.keyspace(&request.keyspace)?.is_linearizable() {
         true => register::write(node, register::Write::Add(request), true, started).await,
         false => {
-            let AddRequest { keyspace, key, by, timeout_ms, request_id, retry } = request;
+            let AddRequest { keyspace, key, by, timeout_ms, request_id, retry, ttl_ms } = request;
             let (adds, rest) = (Some(by), PutRequest::default());
-            let put = PutRequest { keyspace, key, adds, timeout_ms, request_id, retry, ..rest };
+            let put =
+                PutRequest { keyspace, key, adds, timeout_ms, request_id, retry, ttl_ms, ..rest };
             write(node, ClientWrite::Put(put), Order::above(None), true, started).await
         }
     };
@@ -136,7 +137,9 @@ pub async fn coordinate(
         }
         Some(coordinate_call::Write::Put(request)) => ClientWrite::Put(request),
         Some(coordinate_call::Write::Delete(request)) => ClientWrite::Delete(request),
-        None => return Err(errors::argument("the forwarded write is empty", "")),
+        Some(coordinate_call::Write::Touch(_)) | None => {
+            return Err(errors::argument("the forwarded write is empty", ""));
+        }
     };
     let order = Order { rank: write_call.rank, is_above: write_call.is_above };
     write(node, request, order, false, admitted.since).await

@@ -47,7 +47,8 @@ pub(super) async fn send(client: &Client, request: &Request) -> Result<Vec<Respo
         }
         (_, &Action::Add(by)) => {
             let (request_id, retry) = (put.request_id, put.retry);
-            let add = v1::AddRequest { keyspace, key, by, timeout_ms, request_id, retry };
+            let add =
+                v1::AddRequest { keyspace, key, by, timeout_ms, request_id, retry, ttl_ms: None };
             kv.add(add).await.map(tonic::Response::into_inner).map(|reply| Response {
                 sum: Some(reply.number),
                 revision: Some(reply.revision),

@@ -220,6 +220,7 @@ pub(super) fn sibling(cluster: &Cluster, key: &Key, register: &Register) -> Opti
         expires_at_ms: ttl_of(record).map_or(0, |ttl_ms| written_at_ms + ttl_ms),
         size: record.value.as_ref().map_or(0, Value::length) as u64,
         revision: name.counter.0,
+        is_counter: false,
     })
 }
 
