@@ -272,8 +272,18 @@ pub fn write_refused(refused: &WriteRefused) -> Failure {
             "get the key and put one value with the context that came with it",
         ),
         WriteRefused::NoNumber => (ErrorCode::NotANumber, "put a number there first"),
+        WriteRefused::NotOneValue(values) => return not_one_value(b"", *values),
+        WriteRefused::StaleContext => (
+            ErrorCode::ConditionFailed,
+            "get the key again and use its new context, or send the write without a context",
+        ),
+        WriteRefused::TooManyExpired => (
+            ErrorCode::TooManySiblings,
+            "put the key without a context to replace all its values, or wait for the replicas",
+        ),
+        WriteRefused::NeedsRead => (ErrorCode::Overloaded, "send the write again"),
     };
-    let mut detail = failure(code, "the put is refused", refused.to_string());
+    let mut detail = failure(code, "the write is refused", refused.to_string());
     detail.advice = advice.into();
     not_applied(detail)
 }

@@ -442,10 +442,17 @@ fn copy_reply(node: String, copy: &Object, values: Vec<Bytes>) -> ReadCopyReply 
         value,
         written_at_ms: dot.counter.ms(),
     });
+    let visible = copy.visible(crate::clock::now_ms(), |_| 0).into_iter();
+    let counter = visible.filter(|it| it.is_counter).map(|sum| Copy {
+        dot: Some(wire_dot(sum.dot)),
+        tombstone: false,
+        value: sum.record.value.map(|value| value.stored().clone()).unwrap_or_default(),
+        written_at_ms: sum.dot.counter.ms(),
+    });
     ReadCopyReply {
         node,
         present: !copy.clock().is_empty(),
-        copies: copies.collect(),
+        copies: copies.chain(counter).collect(),
         clock: copy.clock().to_string(),
         digest: Sha256::digest(copy.encode()).to_vec().into(),
     }

@@ -2,22 +2,28 @@
 //! said so. A forged context erases data (it claims that values were seen and superseded), so it
 //! is sealed with a key the cluster is born with and never serves.
 //!
-//! version u8 = 1 · cluster id u128 · key hash u128 · clock · seal u128, big-endian.
+//! version u8 = 1 or 2 · cluster id u128 · key hash u128 · clock · counter · seal u128, big-endian.
+//! Only version 2 has a counter: stage u32 · n u8 · n × (actor u64, position) · version u64 and hash u64
+//! of the older parts, if there are any.
 //! The seal is SipHash-2-4-128 of all before it (Aumasson and Bernstein, 2012).
 
+use crate::dynamo::clock::Counter;
 use crate::dynamo::key::Key;
 use crate::dynamo::node::ClusterId;
 use crate::dynamo::object::encoding::{get_clock, put_clock};
-use crate::dynamo::version::Clock;
+use crate::dynamo::object::metadata::{get_position, put_position};
+use crate::dynamo::object::{DecodeError, OlderParts, Seen, SeenCounter};
+use crate::dynamo::version::{Actor, Clock};
 use bytes::{Buf, BufMut, Bytes};
 use siphasher::sip128::{Hasher128, SipHasher24};
 use std::hash::Hasher;
 
-const VERSION: u8 = 1;
+const VERSION_PLAIN: u8 = 1;
+const VERSION: u8 = 2;
 const HEAD_BYTES: usize = 1 + 16 + 16;
 const SEAL_BYTES: usize = 16;
 
-/// Longest context that is read, bytes: some four thousand actors. No honest one comes near.
+/// The longest context that is accepted, in bytes. Only older releases issue contexts of several KiB.
 pub const CONTEXT_BYTES_MAX: usize = 64 * 1024;
 
 /// Makes and checks contexts of one cluster.
@@ -37,7 +43,7 @@ pub enum ContextError {
     #[error("the context belongs to another {0}")]
     Mismatch(&'static str),
     /// A newer kvd made it.
-    #[error("the context has version {0}, this kvd reads version {VERSION}")]
+    #[error("the context has version {0}, this kvd reads versions {VERSION_PLAIN} to {VERSION}")]
     UnknownVersion(u8),
 }
 
@@ -49,28 +55,46 @@ impl Sealer {
 
     /// The context that says `clock` was seen of `key`.
     pub fn seal(&self, key: &Key, clock: &Clock) -> Vec<u8> {
+        self.seal_parts(key, clock, None)
+    }
+
+    /// The context for `seen`; no bytes if nothing was seen.
+    pub fn seal_seen(&self, key: &Key, seen: &Seen) -> Bytes {
+        match seen.is_empty() {
+            true => Bytes::new(),
+            false => self.seal_parts(key, &seen.clock, seen.counter.as_ref()).into(),
+        }
+    }
+
+    fn seal_parts(&self, key: &Key, clock: &Clock, counter: Option<&SeenCounter>) -> Vec<u8> {
         let mut out = Vec::with_capacity(HEAD_BYTES + 8 + 16 * clock.upto().len() + SEAL_BYTES);
-        out.put_u8(VERSION);
+        out.put_u8(if counter.is_some() { VERSION } else { VERSION_PLAIN });
         out.put_u128(self.cluster.0);
         out.put_u128(key_hash(key));
         put_clock(&mut out, clock);
+        counter.into_iter().for_each(|counter| put_counter(&mut out, counter));
         let seal = self.hash(&out);
         out.put_u128(seal);
         out
+    }
+
+    /// The clock in `context`; see [`Sealer::open_seen`].
+    pub fn open(&self, key: &Key, context: &Bytes) -> Result<Clock, ContextError> {
+        self.open_seen(key, context).map(|seen| seen.clock)
     }
 
     /// What was seen of `key`, according to `context`; empty bytes mean nothing was.
     ///
     /// Whatever time its counters tell: only this cluster could seal it, so they were minted, and
     /// a node whose clock is behind must not refuse what the others wrote.
-    pub fn open(&self, key: &Key, context: &Bytes) -> Result<Clock, ContextError> {
+    pub fn open_seen(&self, key: &Key, context: &Bytes) -> Result<Seen, ContextError> {
         if context.is_empty() {
-            return Ok(Clock::new());
+            return Ok(Seen::default());
         }
         if context.len() < HEAD_BYTES + SEAL_BYTES || context.len() > CONTEXT_BYTES_MAX {
             return Err(ContextError::Invalid);
         }
-        if context[0] != VERSION {
+        if !(VERSION_PLAIN..=VERSION).contains(&context[0]) {
             return Err(ContextError::UnknownVersion(context[0]));
         }
         let mut body = context.slice(1..context.len() - SEAL_BYTES);
@@ -86,10 +110,12 @@ impl Sealer {
             return Err(ContextError::Mismatch("key or keyspace"));
         }
         let clock = get_clock(&mut body).map_err(|_| ContextError::Invalid)?;
+        let counter = (context[0] == VERSION).then(|| get_counter(&mut body)).transpose();
+        let counter = counter.map_err(|_| ContextError::Invalid)?;
         if !body.is_empty() {
             return Err(ContextError::Invalid);
         }
-        Ok(clock)
+        Ok(Seen { clock, counter })
     }
 
     fn hash(&self, bytes: &[u8]) -> u128 {
@@ -97,6 +123,33 @@ impl Sealer {
         hasher.write(bytes);
         hasher.finish128().as_u128()
     }
+}
+
+fn put_counter(out: &mut Vec<u8>, counter: &SeenCounter) {
+    out.put_u32(counter.stage);
+    out.put_u8(counter.positions.len() as u8);
+    for (actor, position) in &counter.positions {
+        out.put_u64(actor.0);
+        put_position(out, *position);
+    }
+    if let Some(older) = counter.older {
+        out.put_u64(older.through.0);
+        out.put_u64(older.hash);
+    }
+}
+
+fn get_counter(body: &mut Bytes) -> Result<SeenCounter, DecodeError> {
+    let stage = body.try_get_u32()?;
+    let positions =
+        (0..body.try_get_u8()?).map(|_| Ok((Actor(body.try_get_u64()?), get_position(body)?)));
+    let positions = positions.collect::<Result<_, DecodeError>>()?;
+    let older = match body.is_empty() {
+        true => None,
+        false => {
+            Some(OlderParts { through: Counter(body.try_get_u64()?), hash: body.try_get_u64()? })
+        }
+    };
+    Ok(SeenCounter { stage, positions, older })
 }
 
 /// Not a secret: only tells keys apart, so an unkeyed hash will do.

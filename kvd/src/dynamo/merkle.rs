@@ -6,7 +6,7 @@
 //! it, one leaf for each keyspace. The sum of a wider span is that of its leaves, each mixed with
 //! its place, so a tree needs no inner nodes: any span's sum is one walk over its leaves.
 
-use crate::dynamo::object::{Object, Outline};
+use crate::dynamo::object::{Metadata, Object, Outline};
 use crate::dynamo::version::{Clock, Dot};
 use proto::token::Token;
 use siphasher::sip128::{Hasher128, SipHasher13};
@@ -22,7 +22,7 @@ pub const LEAVES: u32 = 1 << LEAF_BITS;
 /// A span that differs is looked at in so many parts.
 pub const FAN_OUT: u32 = 32;
 
-/// What stands for one record in a comparison: equal digests, equal siblings and history. Values
+/// What stands for one record in a comparison: equal digests, equal siblings, clock and metadata. Values
 /// are not looked at, a dot names one value for good; that its bytes are whole is the scrub's
 /// concern. A partial copy is unlike every whole one, and a damaged one is a partial one that holds
 /// nothing: so a comparison finds them.
@@ -33,18 +33,19 @@ impl Digest {
     /// Of the `object` stored under `stored_key`.
     pub fn of(stored_key: &[u8], object: &Object) -> Self {
         let siblings = object.siblings().keys();
-        Self::of_parts(stored_key, object.clock(), siblings, object.is_partial())
+        Self::of_parts(stored_key, object.clock(), siblings, object.metadata(), object.is_partial())
     }
 
     /// The same of one whose values are not at hand.
     pub fn of_outline(stored_key: &[u8], outline: &Outline, is_partial: bool) -> Self {
-        Self::of_parts(stored_key, outline.clock(), outline.dots(), is_partial)
+        Self::of_parts(stored_key, outline.clock(), outline.dots(), outline.metadata(), is_partial)
     }
 
     fn of_parts<'a>(
         stored_key: &[u8],
         clock: &'a Clock,
         siblings: impl Iterator<Item = &'a Dot>,
+        metadata: &Metadata,
         is_partial: bool,
     ) -> Self {
         let mut hasher = SipHasher13::new();
@@ -60,6 +61,9 @@ impl Digest {
         for dot in clock.dots().iter().chain(siblings) {
             hasher.write(&dot.actor.0.to_be_bytes());
             hasher.write(&dot.counter.0.to_be_bytes());
+        }
+        if !metadata.is_empty() {
+            hasher.write(&metadata.encode());
         }
         if is_partial {
             hasher.write(b"partial");

@@ -59,6 +59,7 @@ name_128! {
 }
 name_128! {
     /// One client write, the same for each of its retries.
+    #[derive(Default)]
     RequestId
 }
 

@@ -6,27 +6,40 @@
 //! al., "Scalable and Accurate Causality Tracking for Eventually Consistent Stores", 2014). So a
 //! value is live exactly as long as no put's context covers its dot, on every replica alike.
 
+mod add;
+mod counter;
 pub(super) mod encoding;
+pub(super) mod metadata;
 mod newest;
 mod outline;
-mod sum;
+mod retire;
+mod seen;
 #[cfg(test)]
 mod tests;
+mod touch;
+mod view;
+mod write;
 
+pub use add::Additions;
+pub use counter::Position;
 pub use encoding::DecodeError;
+pub use metadata::Metadata;
 pub use newest::Rank;
 pub use outline::Outline;
-pub use sum::Additions;
-pub(in crate::dynamo) use sum::number;
+pub use retire::RETIRE_ABOVE;
+pub use seen::{CONTEXT_ENTRIES_MAX, CONTEXT_PARTS_MAX, OlderParts, Scope, Seen, SeenCounter};
+pub use view::Visible;
+pub(in crate::dynamo) use view::number;
+pub use write::{
+    Action, Coordinated, EXPIRED_KEPT, EXPIRED_MAX, Intent, Minter, ReadCoverage, ReplicaRead,
+    WriteRefused,
+};
 
-use crate::dynamo::clock::{Counter, HybridClock};
 use crate::dynamo::node::{Incarnation, RequestId};
 use crate::dynamo::small::SmallMap;
 use crate::dynamo::value::Value;
 use crate::dynamo::version::{Actor, Clock, Dot};
 use bytes::Bytes;
-use encoding::SIBLING_BYTES;
-use std::collections::BTreeSet;
 
 /// Live values a client write may leave on one key. A put that would leave more is refused; it
 /// can only be a client that never sends contexts. Merges and repair are never refused.
@@ -47,6 +60,7 @@ pub struct Object {
     siblings: SmallMap<Dot, Record>,
     /// The encoded request history of a linearizable register; otherwise empty.
     history: Bytes,
+    metadata: Metadata,
     mine: Option<Mine>,
     is_partial: bool,
 }
@@ -73,66 +87,8 @@ pub struct Record {
     pub checksum: u32,
     /// In a keyspace where the newest wins, how new it is.
     pub rank: Option<Rank>,
-    /// From when on it counts as deleted, Unix milliseconds.
+    /// The expiry that it was written with, in Unix milliseconds. A touch overrides it.
     pub ends_ms: Option<u64>,
-}
-
-impl Record {
-    /// Whether there is a value, and its time is not over.
-    pub fn is_live(&self, now_ms: u64) -> bool {
-        self.value.is_some() && self.ends_ms.is_none_or(|ends_ms| now_ms < ends_ms)
-    }
-}
-
-/// A client's put or delete.
-#[derive(Clone, Debug)]
-pub struct Intent {
-    /// What the writer has seen. `None` on a delete: whatever the coordinating replica holds.
-    pub context: Option<Clock>,
-    /// What it leaves.
-    pub record: Record,
-    /// Instead of that: the number there is to be so much greater. The context is not heeded.
-    pub adds: Option<i64>,
-}
-
-/// What minting a dot needs from outside.
-#[derive(Debug)]
-pub struct Minter<'a> {
-    /// This life of this node.
-    pub incarnation: Incarnation,
-    /// The node's counters.
-    pub clock: &'a mut HybridClock,
-    /// The wall clock, Unix milliseconds.
-    pub now_ms: u64,
-    /// 64 random bits, used if the key needs a new actor.
-    pub fresh_actor: Actor,
-}
-
-/// A client write, applied at its coordinator.
-#[derive(Debug)]
-pub struct Coordinated {
-    /// The object to store here and send to the other replicas.
-    pub object: Object,
-    /// The write's name; of the first try, if this was a retry.
-    pub dot: Dot,
-    /// To be persisted with the object.
-    pub ceiling: Option<Counter>,
-}
-
-/// Why a client write was refused. Nothing was changed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum WriteRefused {
-    /// The key already has as many siblings as a client may leave.
-    #[error("the key would have {0} concurrent values, at most {SIBLINGS_MAX} are allowed")]
-    TooManySiblings(usize),
-    /// All siblings together would be too large.
-    #[error(
-        "the key's values would take {0} bytes together, at most {OBJECT_BYTES_MAX} are allowed"
-    )]
-    TooLarge(usize),
-    /// There is nothing to add to.
-    #[error("its value is no whole number of 64 bits, or would be none afterwards")]
-    NoNumber,
 }
 
 impl Object {
@@ -151,6 +107,17 @@ impl Object {
     /// The same object with this request history.
     pub fn with_history(mut self, history: Bytes) -> Self {
         self.history = history;
+        self
+    }
+
+    /// The touches, the counter and the state of actor retirement.
+    pub fn metadata(&self) -> &Metadata {
+        &self.metadata
+    }
+
+    /// The same object with this metadata, which must come from a copy with the same siblings.
+    pub fn with_metadata(mut self, metadata: Metadata) -> Self {
+        self.metadata = metadata;
         self
     }
 
@@ -193,42 +160,36 @@ impl Object {
         self
     }
 
-    /// The values a client is shown at this time. Two that one request left (it was retried through another
-    /// coordinator: same request id, same checksum) are one value; the context covers both. They are told apart in storage, where
-    /// dropping one would break the merge laws: a replica that had seen only the other would
-    /// bring it back.
-    pub fn live(&self, now_ms: u64) -> Vec<(Dot, &Record)> {
-        let mut requests = BTreeSet::new();
-        let values = self.siblings.iter().filter(|(_, record)| record.is_live(now_ms));
-        values
-            .filter(|(_, record)| requests.insert((record.request, record.checksum)))
-            .map(|(dot, record)| (*dot, record))
-            .collect()
-    }
-
-    /// What covers the value shown under `dot` and nothing else.
-    pub fn context_of(&self, dot: Dot) -> Clock {
-        let Some(shown) = self.siblings.get(&dot) else {
-            return Clock::new();
-        };
-        let twins = self.siblings.iter().filter(|(_, record)| record.request == shown.request);
-        Clock::of_dots(twins.map(|(dot, _)| *dot))
-    }
-
-    /// Whether both hold the same siblings and have seen the same writes.
+    /// Whether both hold the same siblings and metadata and have seen the same writes.
     pub fn agrees_with(&self, other: &Self) -> bool {
-        self.clock == other.clock && self.siblings.keys().eq(other.siblings.keys())
+        self.clock == other.clock
+            && self.siblings.keys().eq(other.siblings.keys())
+            && self.metadata == other.metadata
     }
 
-    /// Takes in what another replica holds. Commutative, associative, idempotent. `mine` stays.
-    /// Returns whether anything was new.
+    /// Merges another replica's copy into this one, and returns whether anything changed. The merge is
+    /// commutative, associative and idempotent.
     pub fn merge(&mut self, other: &Self) -> bool {
         if self.agrees_with(other) {
             return false;
         }
-        if let Some(is_news) = self.take_newer(other) {
-            return is_news;
+        if other.is_retired_by(self) {
+            let mut other = other.clone();
+            other.remove_marked();
+            return self.merge(&other);
         }
+        let metadata_before = self.metadata.clone();
+        if self.is_retired_by(other) {
+            self.remove_marked();
+        }
+        let has_new_versions = self.take_newer(other).unwrap_or_else(|| self.merge_siblings(other));
+        self.metadata.merge(&other.metadata);
+        self.prune_metadata();
+        self.release_marked_actor();
+        has_new_versions || self.metadata != metadata_before
+    }
+
+    fn merge_siblings(&mut self, other: &Self) -> bool {
         let before = (self.clock.clone(), self.siblings.len());
         self.siblings
             .retain(|dot, _| other.siblings.contains_key(dot) || !other.clock.covers(*dot));
@@ -242,78 +203,7 @@ impl Object {
         before != (self.clock.clone(), self.siblings.len())
     }
 
-    /// Applies a client's write at its coordinator, whose own copy is `local`.
-    pub fn coordinate(
-        local: Option<Self>,
-        intent: &Intent,
-        minter: Minter<'_>,
-    ) -> Result<Coordinated, WriteRefused> {
-        let mut object = local.unwrap_or_default();
-        if let Some(dot) = object.already_holds(intent) {
-            return Ok(Coordinated { object, dot, ceiling: None });
-        }
-        let mine = object.mine.filter(|mine| mine.incarnation == minter.incarnation);
-        let mine =
-            mine.unwrap_or(Mine { incarnation: minter.incarnation, actor: minter.fresh_actor });
-        // Who made this keyspace a second time may not know yet that the newest wins in it.
-        let above = || object.newest().map(|(held, _)| Rank::now(minter.now_ms, Some(held)));
-        if let Some(rank) = intent.record.rank.or_else(above) {
-            let (counter, ceiling) = minter.clock.mint(minter.now_ms, Counter::default());
-            let dot = Dot { actor: mine.actor, counter };
-            let object = object.outrank(&intent.record, rank, dot).with_mine(Some(mine));
-            return Ok(Coordinated { object, dot, ceiling });
-        }
-        let mut context = intent.context.clone().unwrap_or_else(|| object.clock.clone());
-        // Whatever is written now, the clock remembers what the tombstones here deleted; kept, they
-        // would pile up under a client that deletes without looking. So would values that have expired.
-        object.dead(minter.now_ms).for_each(|dot| context.add_dot(dot));
-        let before = object.live(minter.now_ms).len();
-        object.siblings.retain(|dot, _| !context.covers(*dot));
-        object.check_limits(&intent.record, before, minter.now_ms)?;
-
-        // Only what is stored mints: a ceiling that went with a refusal would be lost.
-        let (counter, ceiling) = minter.clock.mint(minter.now_ms, context.newest());
-        let dot = Dot { actor: mine.actor, counter };
-        object.siblings.insert(dot, intent.record.clone());
-        object.clock.join(&context);
-        object.clock.advance(dot);
-        object.mine = Some(mine);
-        Ok(Coordinated { object, dot, ceiling })
-    }
-
-    /// The dot of an earlier try of the same put that is still live here.
-    fn already_holds(&self, intent: &Intent) -> Option<Dot> {
-        let request = intent.record.request;
-        self.siblings
-            .iter()
-            .find(|(_, record)| {
-                record.request == request
-                    && record.checksum == intent.record.checksum
-                    && record.rank >= intent.record.rank
-            })
-            .map(|(dot, _)| *dot)
-    }
-
-    fn dead(&self, now_ms: u64) -> impl Iterator<Item = Dot> {
-        let dead = self.siblings.iter().filter(move |(_, record)| !record.is_live(now_ms));
-        dead.map(|(dot, _)| *dot)
-    }
-
-    /// Whether `new` may join these siblings. A tombstone always may.
-    fn check_limits(
-        &self,
-        new: &Record,
-        siblings_before: usize,
-        now_ms: u64,
-    ) -> Result<(), WriteRefused> {
-        let Some(value) = &new.value else { return Ok(()) };
-        let siblings = self.live(now_ms).len() + 1;
-        if siblings > SIBLINGS_MAX && siblings > siblings_before {
-            return Err(WriteRefused::TooManySiblings(siblings));
-        }
-        match self.shown_len() + SIBLING_BYTES + value.length() {
-            bytes if bytes > OBJECT_BYTES_MAX => Err(WriteRefused::TooLarge(bytes)),
-            _ => Ok(()),
-        }
+    fn prune_metadata(&mut self) {
+        self.metadata.prune(|dot| self.siblings.contains_key(dot));
     }
 }

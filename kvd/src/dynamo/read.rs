@@ -322,15 +322,19 @@ impl Read {
         steps
     }
 
+    /// The number of replicas that sent a complete copy. Fallbacks do not count.
+    pub fn voters(&self) -> usize {
+        let votes = |uid: &&Uid| self.spec.order.contains(uid) && !self.voteless.contains(uid);
+        self.copies.keys().filter(votes).count()
+    }
+
     fn is_number_there(&self) -> bool {
         self.copies.len() >= usize::from(self.spec.quorum.needed)
     }
 
     /// R answered, and if nobody has the key, a home that votes is among those who say so.
     fn is_met(&self) -> bool {
-        let votes = |uid: &Uid| self.spec.order.contains(uid) && !self.voteless.contains(uid);
-        let of_home = || self.copies.keys().any(votes);
-        self.is_number_there() && (!self.joined.clock().is_empty() || of_home())
+        self.is_number_there() && (!self.joined.clock().is_empty() || self.voters() > 0)
     }
 
     /// Homes whose copy lacks something of the join.

@@ -150,8 +150,7 @@ impl Joined {
     /// Ends the page at its `room`th live key, so that divergent keys after it are not read for nothing.
     pub fn truncate(&mut self, keyspace: KeyspaceId, room: usize, now_ms: u64) {
         let entries = &mut self.page.entries;
-        let mut live =
-            entries.iter().enumerate().filter(|(_, (_, it))| !it.live(now_ms).is_empty());
+        let mut live = entries.iter().enumerate().filter(|(_, (_, it))| it.has_value(now_ms));
         let Some((last, (key, _))) = live.nth(room.saturating_sub(1)) else { return };
         if last + 1 < entries.len() {
             self.page.through = Some((token(keyspace, key), key.clone()));

@@ -79,6 +79,11 @@ impl Clock {
         self.upto.is_empty() && self.dots.is_empty()
     }
 
+    /// The number of entries: actors and single dots.
+    pub fn len(&self) -> usize {
+        self.upto.len() + self.dots.len()
+    }
+
     /// Whether one write was seen, and nothing is known of those before it.
     pub fn is_one_dot(&self) -> bool {
         self.upto.is_empty() && self.dots.len() == 1

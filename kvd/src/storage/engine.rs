@@ -19,6 +19,7 @@ mod job;
 mod merging;
 mod open;
 mod pace;
+mod retire;
 mod scan;
 mod sizes;
 mod state;

@@ -300,21 +300,22 @@ pub fn length(stored_key: &[u8], stored: &[u8]) -> usize {
 /// What a record counts for, as it is or as the database has it.
 pub fn derive(stored_key: &[u8], stored: &Bytes) -> Derived {
     if let Some(Placed { outline, is_partial, .. }) = placed(stored_key, stored) {
-        let digest = Digest::of_outline(stored_key, &outline, is_partial);
-        let is_tombstone = !outline.has_value() && !is_partial;
-        let ends_ms = outline.ends_ms().filter(|_| !is_partial);
-        let has_tombstone = outline.has_tombstone();
-        return Derived { digest, is_tombstone, has_tombstone, ends_ms, is_damaged: false };
+        return derive_from(stored_key, &outline, is_partial);
     }
     let object = decode(stored_key, stored.clone());
     let is_damaged = object.is_err();
     let object = object.unwrap_or_else(|_| Object::damaged());
-    let has_value = object.siblings().values().any(|sibling| sibling.value.is_some());
-    let is_tombstone = !has_value && !object.is_partial();
-    let (digest, ends_ms) = (Digest::of(stored_key, &object), Outline::of(&object).ends_ms());
-    let ends_ms = ends_ms.filter(|_| !object.is_partial());
-    let has_tombstone = object.siblings().values().any(|sibling| sibling.value.is_none());
-    Derived { digest, is_tombstone, has_tombstone, ends_ms, is_damaged }
+    Derived { is_damaged, ..derive_from(stored_key, &Outline::of(&object), object.is_partial()) }
+}
+
+fn derive_from(stored_key: &[u8], outline: &Outline, is_partial: bool) -> Derived {
+    Derived {
+        digest: Digest::of_outline(stored_key, outline, is_partial),
+        is_tombstone: !outline.has_value() && !is_partial,
+        has_tombstone: outline.has_tombstone(),
+        ends_ms: outline.ends_ms().filter(|_| !is_partial),
+        is_damaged: false,
+    }
 }
 
 /// What a coordinator takes of a client's key and value, before it compresses the value, and every

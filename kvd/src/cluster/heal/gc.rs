@@ -5,6 +5,8 @@
 //! of them at a time, and those of which all have said twice that nothing else is left it has
 //! removed by every home.
 
+mod retire;
+
 use super::tree::Tree;
 use crate::clock;
 use crate::cluster::node::lane::Lane;
@@ -74,6 +76,7 @@ impl Gc {
         let every = self.after.unwrap_or(WALK_EVERY_MAX) / 4;
         let every = every.clamp(WALK_EVERY_MIN, WALK_EVERY_MAX);
         let mut ripening = Ripening::new(RIPENING_BYTES);
+        let mut retiring = Ripening::new(RIPENING_BYTES);
         loop {
             let asked = tokio::select! {
                 () = self.wanted.notified() => true,
@@ -93,9 +96,12 @@ impl Gc {
                 ripening: &mut ripening,
                 stays: BTreeMap::new(),
                 reaped: 0,
+                subject: Subject::Tombstones,
             };
             let outcome = walk.run(asked).await;
             let (reaped, waiting, stays) = (walk.reaped, walk.ripening.len(), walk.in_words());
+            let mut walk = Walk { ripening: &mut retiring, subject: Subject::Actors, ..walk };
+            let outcome = outcome.and(walk.retire_actors().await);
             {
                 let mut view = self.view();
                 (view.running, view.ended_at_ms) = (false, clock::now_ms());
@@ -164,7 +170,7 @@ impl Gc {
         };
         let tombstones: Vec<(Key, Digest)> =
             ask.tombstones.into_iter().map(parse).collect::<Result<_, Failure>>()?;
-        if ask.remove {
+        if ask.remove && !ask.retire {
             let removing =
                 tombstones.iter().map(|(key, digest)| node.store.reap(key.clone(), *digest));
             for removed in removing.collect::<Vec<_>>() {
@@ -184,6 +190,9 @@ impl Gc {
                     if store.hint(*target, key)?.is_some() {
                         return Ok(ReapSay::KeepsHint);
                     }
+                }
+                if ask.retire {
+                    return retire::say(store, key, *digest, votes);
                 }
                 Ok(match store.left(key, now_ms)? {
                     Left::Nothing if votes => ReapSay::Clear,
@@ -209,6 +218,14 @@ struct Walk<'a> {
     /// How many have to stay, and why.
     stays: BTreeMap<(Uid, &'static str), u64>,
     reaped: u64,
+    subject: Subject,
+}
+
+/// What the members are asked to agree on.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Subject {
+    Tombstones,
+    Actors,
 }
 
 /// A tombstone, and who has to hold it.
@@ -288,16 +305,19 @@ impl Walk<'_> {
         }
     }
 
+    /// The replicas of a key, if this node is the one that collects its garbage.
+    fn replicas_if_driver(&self, key: &Key) -> Option<BTreeSet<Uid>> {
+        let layout = &self.cluster.layout;
+        let keyspace = layout.keyspace_by_id(key.keyspace())?;
+        let homes = preference::homes(layout, keyspace.n, key.token()).into_iter().collect();
+        (reap::driver(&homes, key.token()) == Some(self.node.uid)).then_some(homes)
+    }
+
     /// Those of these keys that this node sees to. Others' are not read: two of three are.
     async fn candidates(&self, keys: Vec<Key>) -> Result<Vec<Candidate>, Failure> {
-        let layout = &self.cluster.layout;
         let ours = keys.into_iter().filter_map(|key| {
-            let keyspace = layout.keyspace_by_id(key.keyspace())?;
-            let homes = preference::homes(layout, keyspace.n, key.token());
-            let homes: BTreeSet<Uid> = homes.into_iter().collect();
-            let ours = reap::driver(&homes, key.token()) == Some(self.node.uid)
-                && self.ripening.wants(&key);
-            ours.then_some((key, homes))
+            let homes = self.replicas_if_driver(&key).filter(|_| self.ripening.wants(&key))?;
+            Some((key, homes))
         });
         let ours: Vec<(Key, BTreeSet<Uid>)> = ours.collect();
         if ours.is_empty() {
@@ -376,6 +396,7 @@ impl Walk<'_> {
         let ask = ReapCall {
             tombstones: about.iter().map(tombstone).collect(),
             remove,
+            retire: self.subject == Subject::Actors,
             layout_id: self.cluster.layout.id().to_bytes().to_vec().into(),
         };
         let bytes = about.iter().map(|it| it.key.bytes().len()).sum();

@@ -1,7 +1,8 @@
 //! One client get: drives `dynamo::read` over the store and the peers. Any node coordinates it.
 
 use super::register;
-use super::{mark_silent, rank, sibling, value};
+use super::shown::{self, Purpose};
+use super::{mark_silent, rank, value};
 use crate::clock;
 use crate::cluster::members::exchange::catch_up;
 use crate::cluster::node::lane::{CallError, Lane};
@@ -15,7 +16,7 @@ use crate::dynamo::history::Coverage;
 use crate::dynamo::key::Key;
 use crate::dynamo::layout::Mode;
 use crate::dynamo::node::{LayoutId, Uid};
-use crate::dynamo::object::{Object, Record};
+use crate::dynamo::object::{Object, ReadCoverage, Record, ReplicaRead, Scope};
 use crate::dynamo::preference;
 use crate::dynamo::quorum::Quorum;
 use crate::dynamo::read::{NoVote, Read, ReadStep};
@@ -26,7 +27,7 @@ use crate::errors::{self, Failure, Unmet};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use proto::v1::{self, GetReply, GetRequest, ReplicaAnswer, replica_answer};
+use proto::v1::{self, GetReply, GetRequest, ReplicaAnswer, Sibling, replica_answer};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -40,7 +41,17 @@ pub async fn get(
     request: GetRequest,
     started: Instant,
 ) -> Result<GetReply, Failure> {
-    let outcome = try_to_get(node, request, started).await.map_err(errors::of_a_read);
+    get_for(Purpose::Show, node, request, started).await
+}
+
+/// A get whose context suits `purpose`.
+pub(super) async fn get_for(
+    purpose: Purpose,
+    node: &Arc<Node>,
+    request: GetRequest,
+    started: Instant,
+) -> Result<GetReply, Failure> {
+    let outcome = try_to_get(purpose, node, request, started).await.map_err(errors::of_a_read);
     node.stats.gets.add();
     match &outcome {
         Ok(reply) => {
@@ -55,6 +66,7 @@ pub async fn get(
 }
 
 async fn try_to_get(
+    purpose: Purpose,
     node: &Arc<Node>,
     request: GetRequest,
     started: Instant,
@@ -67,13 +79,17 @@ async fn try_to_get(
         return Err(get.unmet());
     }
     let now_ms = clock::now_ms();
-    let live = get.read.joined().live(now_ms).into_iter().map(|(_, record)| record.clone());
+    let visible = shown::visible(&get.key, get.read.joined(), now_ms);
+    let live = visible.iter().map(|it| it.record.clone());
     let values = match request.without_values {
         true => Ok(live.map(|_| Bytes::new()).collect()),
         false => value::show(&get.key, live.collect(), get.deadline).await,
     };
     let explain = request.explain || node.intake.slow.is_slow(started);
-    let reply = values.map(|values| get.reply(values, now_ms, explain));
+    let reply = values.map(|values| {
+        let sibling = |(it, value)| shown::sibling(&get.cluster.sealer, &get.key, it, value);
+        get.reply(visible.iter().zip(values).map(sibling).collect(), purpose.scope(now_ms), explain)
+    });
     get.finish_behind_the_answer();
     reply
 }
@@ -90,9 +106,27 @@ pub(super) async fn context_shown(
     if !is_met && mode == Mode::Strict {
         return Err(get.unmet());
     }
-    let context = get.context();
+    let context = get.context(Scope::Everything);
     get.finish_behind_the_answer();
     Ok((is_met || !context.is_empty()).then_some(context))
+}
+
+/// Reads a key for its coordinator. Unless the read `is_required`, it returns whatever responded. With
+/// `durable_on`, it is a strict read that repairs that many replicas first.
+pub(super) async fn before_write(
+    node: &Arc<Node>,
+    request: &GetRequest,
+    durable_on: Option<u8>,
+    is_required: bool,
+) -> Result<ReplicaRead, Failure> {
+    let (get, is_met) = look_with(node, request, durable_on, clock::now()).await?;
+    if !is_met && is_required {
+        return Err(get.unmet());
+    }
+    let coverage = ReadCoverage::of(get.read.voters(), get.homes.len(), get.w);
+    let read = ReplicaRead { merged: get.read.joined().clone(), coverage };
+    get.finish_behind_the_answer();
+    Ok(read)
 }
 
 /// What a get shows, as it is stored, and its context.
@@ -106,7 +140,7 @@ pub(super) async fn shown(
         return Err(get.unmet());
     }
     let live = get.read.joined().live(clock::now_ms()).into_iter();
-    let shown = (live.map(|(_, record)| record.clone()).collect(), get.context());
+    let shown = (live.map(|(_, record)| record.clone()).collect(), get.context(Scope::Everything));
     get.finish_behind_the_answer();
     Ok(shown)
 }
@@ -141,9 +175,18 @@ async fn look(
     request: &GetRequest,
     started: Instant,
 ) -> Result<(Box<Get>, bool), Failure> {
+    look_with(node, request, None, started).await
+}
+
+async fn look_with(
+    node: &Arc<Node>,
+    request: &GetRequest,
+    durable_on: Option<u8>,
+    started: Instant,
+) -> Result<(Box<Get>, bool), Failure> {
     let until = deadline(started, request.timeout_ms);
     loop {
-        let mut get = Box::new(Get::new(node, request, started, until)?);
+        let mut get = Box::new(Get::new(node, request, durable_on, (started, until))?);
         match get.run().await {
             End::Met => return Ok((get, true)),
             // Who has just been made a member is linked to in a moment.
@@ -185,6 +228,8 @@ struct Get {
     known: Known,
     homes: Vec<Uid>,
     quorum: Quorum,
+    /// The write quorum of the replicas that are read.
+    w: u8,
     /// Replicas that must hold the join before a strict keyspace answers.
     repair_first: Option<u8>,
     read: Read,
@@ -205,8 +250,8 @@ impl Get {
     fn new(
         node: &Arc<Node>,
         request: &GetRequest,
-        started: Instant,
-        deadline: Instant,
+        durable_on: Option<u8>,
+        (started, deadline): (Instant, Instant),
     ) -> Result<Self, Failure> {
         let cluster = node.cluster()?;
         let keyspace = cluster.keyspace(&request.keyspace)?;
@@ -215,11 +260,13 @@ impl Get {
         let quorum = Quorum::new(keyspace.n, "R", request.r, keyspace.r);
         let quorum = quorum.map_err(|error| errors::quorum_invalid(&error))?;
         let parties = preference::parties(&cluster.history, keyspace.id(), key.token(), None);
-        let parties = parties.ok_or_else(errors::layout_stale)?;
+        let mut parties = parties.ok_or_else(errors::layout_stale)?;
+        parties.w = parties.w.max(durable_on.unwrap_or(0));
+        let mode = if durable_on.is_some() { Mode::Strict } else { keyspace.mode };
         let spec = route::read_spec(
             (&cluster.layout, keyspace.id(), key.token()),
             (keyspace.n, request.r.map(|_| quorum.needed)),
-            (&parties, keyspace.mode),
+            (&parties, mode),
             |uid| rank(node, &cluster, uid, Peer::read_us),
             |uid| cluster.is_usable(uid),
         );
@@ -236,6 +283,7 @@ impl Get {
             under: parties.under,
             homes: parties.homes,
             quorum,
+            w: parties.w,
             repair_first,
             read,
             first,
@@ -436,30 +484,20 @@ impl Get {
         })
     }
 
-    /// What the client is told; `values` are those of the join's siblings that were live at `now_ms`.
-    fn reply(&self, values: Vec<Bytes>, now_ms: u64, explain: bool) -> GetReply {
-        let (key, joined) = (&self.key, self.read.joined());
-        let siblings = joined.live(now_ms).into_iter().zip(values).map(|((dot, record), value)| {
-            let context = self.cluster.sealer.seal(key, &joined.context_of(dot)).into();
-            sibling(dot, record, value, context)
-        });
+    fn reply(&self, siblings: Vec<Sibling>, scope: Scope, explain: bool) -> GetReply {
         let replied: BTreeSet<Uid> = self.read.copies().keys().copied().collect();
         let repaired: BTreeSet<Uid> = self.read.repaired() | self.read.repairing();
         GetReply {
-            siblings: siblings.collect(),
-            context: self.context(),
+            siblings,
+            context: self.context(scope),
             quorum: Some(self.quorum(&replied, &repaired)),
             replicas: if explain { self.answers() } else { Vec::new() },
             coordinator: self.cluster.name_of(self.node.uid),
         }
     }
 
-    /// It covers all that the answer shows.
-    fn context(&self) -> Bytes {
-        match self.read.joined().clock() {
-            clock if clock.is_empty() => Bytes::new(),
-            clock => self.cluster.sealer.seal(&self.key, clock).into(),
-        }
+    fn context(&self, scope: Scope) -> Bytes {
+        self.cluster.sealer.seal_seen(&self.key, &self.read.joined().context(scope))
     }
 
     fn quorum(&self, replied: &BTreeSet<Uid>, repaired: &BTreeSet<Uid>) -> v1::Quorum {

@@ -3,9 +3,11 @@
 
 pub mod batch;
 pub mod get;
+mod preread;
 pub mod put;
 pub mod register;
 pub mod scan;
+mod shown;
 mod ttl;
 mod under_way;
 pub mod value;
@@ -15,12 +17,9 @@ use crate::clock;
 use crate::cluster::node::peer::Peer;
 use crate::cluster::node::{Cluster, Node};
 use crate::dynamo::node::Uid;
-use crate::dynamo::object::Record;
 use crate::dynamo::route::Rank;
-use crate::dynamo::value::Value;
 use crate::dynamo::version::Dot;
-use bytes::Bytes;
-use proto::v1::{self, ReplicaAnswer, Sibling, replica_answer};
+use proto::v1::{self, ReplicaAnswer, replica_answer};
 use std::time::{Duration, Instant};
 
 /// A get turns to one more replica when those asked take four times their usual, but not sooner.
@@ -61,21 +60,6 @@ fn mark_silent(replicas: &mut [ReplicaAnswer], started: Instant, deadline: Insta
         if replica.verdict() == replica_answer::Verdict::Pending {
             replica.error = format!("gave no answer in {waited} ms");
         }
-    }
-}
-
-/// One value as a client sees it.
-fn sibling(dot: Dot, record: &Record, value: Bytes, context: Bytes) -> Sibling {
-    Sibling {
-        value,
-        dot: Some(wire_dot(dot)),
-        written_at_ms: dot.counter.ms(),
-        checksum: record.checksum,
-        context,
-        expires_at_ms: record.ends_ms.unwrap_or(0),
-        size: record.value.as_ref().map_or(0, Value::length) as u64,
-        revision: 0,
-        is_counter: false,
     }
 }
 

@@ -11,15 +11,17 @@ use crate::clock;
 use crate::cluster::node::Node;
 use crate::cluster::node::lane::CallError;
 use crate::cluster::node::peer::Peer;
+use crate::dynamo::feature::Feature;
 use crate::dynamo::key::Key;
 use crate::dynamo::node::{RequestId, Uid};
-use crate::dynamo::object::Rank;
+use crate::dynamo::object::{Action, Rank, WriteRefused};
 use crate::dynamo::preference::Parties;
 use crate::dynamo::route::Coordinator;
 use crate::dynamo::value::Value;
 use crate::dynamo::version::Actor;
 use crate::dynamo::write::Write;
 use crate::errors::{self, Failure, Unmet};
+use crate::storage::StoreError;
 use bytes::Bytes;
 use proto::v1::{
     self, AddReply, AddRequest, CoordinateCall, DeleteRequest, GetRequest, Outcome, PutRequest,
@@ -27,6 +29,9 @@ use proto::v1::{
 };
 use std::sync::Arc;
 use std::time::Instant;
+
+/// How often a write without a context reads the key if the result keeps becoming stale.
+const READS_MAX: u32 = 4;
 
 /// Stores a value, as was asked at `started`.
 pub async fn put(
@@ -79,17 +84,27 @@ pub async fn add(
     })
 }
 
-/// Gives a key's value another time to live, as was asked at `started`: puts it again, in place of itself. Where
-/// the newest wins it is newer than that by the least there is, so that whatever somebody puts meanwhile wins.
+/// Changes the expiry of a key's value.
 pub async fn touch(
     node: &Arc<Node>,
     request: TouchRequest,
     started: Instant,
 ) -> Result<WriteReply, Failure> {
-    let TouchRequest { keyspace, key, ttl_ms, timeout_ms } = request;
-    if node.cluster()?.keyspace(&keyspace)?.is_linearizable() {
-        return Err(errors::no_touch(&keyspace));
+    let is_linearizable = node.cluster()?.keyspace(&request.keyspace)?.is_linearizable();
+    match is_linearizable || node.has_feature(Feature::ObjectMetadata) {
+        true => of_a_client(node, ClientWrite::Touch(request), Order::above(None), started).await,
+        false => Box::pin(touch_by_rewriting(node, request, started)).await,
     }
+}
+
+/// A touch in a cluster with members that do not understand object metadata: a put of the same value. In a
+/// last-write-wins keyspace its rank is just above that of the value, so that a concurrent put wins.
+async fn touch_by_rewriting(
+    node: &Arc<Node>,
+    request: TouchRequest,
+    started: Instant,
+) -> Result<WriteReply, Failure> {
+    let TouchRequest { keyspace, key, ttl_ms, timeout_ms } = request;
     let get = GetRequest { keyspace, key, timeout_ms, ..GetRequest::default() };
     let (shown, context) = get::shown(node, &get, started).await.map_err(errors::not_seen)?;
     let [record] = &shown[..] else {
@@ -137,9 +152,8 @@ pub async fn coordinate(
         }
         Some(coordinate_call::Write::Put(request)) => ClientWrite::Put(request),
         Some(coordinate_call::Write::Delete(request)) => ClientWrite::Delete(request),
-        Some(coordinate_call::Write::Touch(_)) | None => {
-            return Err(errors::argument("the forwarded write is empty", ""));
-        }
+        Some(coordinate_call::Write::Touch(request)) => ClientWrite::Touch(request),
+        None => return Err(errors::argument("the forwarded write is empty", "")),
     };
     let order = Order { rank: write_call.rank, is_above: write_call.is_above };
     write(node, request, order, false, admitted.since).await
@@ -157,28 +171,42 @@ async fn write(
         let write = match request {
             ClientWrite::Put(put) => register::Write::Put(put),
             ClientWrite::Delete(delete) => register::Write::Delete(delete),
+            ClientWrite::Touch(touch) => return Err(errors::no_touch(&touch.keyspace)),
         };
         return Box::pin(register::write(node, write, may_forward, started)).await;
     }
     let request_id = request.settle_id()?;
-    let mut checked = request.check(cluster, request_id, order, started)?;
-    checked.require_features(node)?;
-    let newest_wins = checked.intent.record.rank.is_some();
-    if may_forward && !newest_wins && request.is_to_replace() {
-        match Box::pin(checked.context_to_replace(node)).await? {
-            Some(context) => request.supersede(context, &mut checked)?,
-            None if checked.is_put() => {}
-            None => return Err(errors::nothing_known(checked.key.bytes())),
+    let is_replacing = may_forward && request.is_to_replace();
+    let mut attempts = 0;
+    let outcome = loop {
+        let mut checked = request.check(node, request_id, order, started)?;
+        if is_replacing && checked.intent.record.rank.is_none() {
+            match Box::pin(checked.context_to_replace(node)).await? {
+                Some(context) if context.is_empty() && !checked.is_put() => {
+                    return Ok(WriteReply { coordinator: node.name(), ..Default::default() });
+                }
+                Some(context) => request.supersede(context, &mut checked)?,
+                None if checked.is_put() => {}
+                None => return Err(errors::nothing_known(checked.key.bytes())),
+            }
         }
-        if !checked.is_put() && checked.seen.is_empty() {
-            return Ok(WriteReply { coordinator: node.name(), ..Default::default() });
+        attempts += 1;
+        match coordinate_somewhere(node, checked, &request, may_forward).await {
+            // The client sent no context, so it must not be told that ours became stale.
+            Err(failure) if is_replacing && is_stale_context(&failure) && attempts < READS_MAX => {
+                request.set_context(Bytes::new());
+            }
+            outcome => break outcome,
         }
-    }
-    let outcome = coordinate_somewhere(node, checked, &request, may_forward).await;
+    };
     match may_forward {
         true => above_all(node, &request, request_id, outcome, started).await,
         false => outcome.map_err(|failure| request.may_be_repeated(failure)),
     }
+}
+
+fn is_stale_context(failure: &v1::ErrorDetail) -> bool {
+    failure.code() == v1::ErrorCode::ConditionFailed && failure.outcome() == Outcome::NotApplied
 }
 
 /// The outcome of a client's write, once it is above all that was acknowledged before it began: by a node
@@ -192,7 +220,7 @@ pub(super) async fn above_all(
 ) -> Result<WriteReply, Failure> {
     if let Ok(WriteReply { outranked_by: by @ 1.., .. }) = outcome {
         let order = Order::above(Some(Rank(by)));
-        let checked = node.cluster().and_then(|it| request.check(it, request_id, order, started));
+        let checked = request.check(node, request_id, order, started);
         outcome = match checked {
             Ok(checked) => Box::pin(coordinate_somewhere(node, checked, request, true)).await,
             Err(failure) => Err(failure),
@@ -239,8 +267,9 @@ fn is_taken_by_none(failure: &v1::ErrorDetail) -> bool {
     failure.outcome() == Outcome::NotApplied && failure.code() == v1::ErrorCode::QuorumUnmet
 }
 
-/// Gives the write to a replica: the first that takes it. A try that got lost is made again
-/// elsewhere under the same request id, so both are one write.
+/// Forwards the write to the first replica that accepts it. A put or delete whose outcome is unknown is
+/// sent to the next replica with the same request ID, so both attempts are one write. An add or touch is
+/// not, because a delayed first attempt would count twice or undo a later touch.
 async fn forward(
     node: &Node,
     checked: &Checked,
@@ -251,13 +280,17 @@ async fn forward(
     let (mut why, mut sent) = (Vec::new(), false);
     let rank = |uid| rank(node, &checked.cluster, uid, Peer::write_us);
     let order = checked.writer(node, parties, false).order(rank);
+    let is_repeatable = checked.intent.action == Action::Write;
     for home in order {
+        if sent && !is_repeatable {
+            break;
+        }
         let Some(peer) = checked.cluster.peers.get(&home) else {
             continue;
         };
         let left = checked.deadline.saturating_duration_since(clock::now());
         // Half of what is left, so that one which hangs leaves time for another.
-        let patience = left / 2;
+        let patience = if is_repeatable { left / 2 } else { left * 7 / 8 };
         let body = call::Body::Coordinate(Box::new(request.forwarded(checked, patience)));
         let name = checked.cluster.name_of(home);
         match peer.call(body, bytes, clock::now() + patience).await {
@@ -308,22 +341,33 @@ async fn coordinate_here(
         let kept = value::keep(checked.compression, sent.clone(), checked.deadline).await?;
         checked.intent.record.value = Some(kept);
     }
-    let fresh_actor = Actor(clock::random_u64());
-    let now_ms = clock::now_ms();
-    let (mut prepared, synced) = node.store.coordinate(
-        checked.key.clone(),
-        checked.intent.clone(),
-        stand_in_for,
-        now_ms,
-        fresh_actor,
-    );
-    let made = tokio::time::timeout_at(checked.deadline.into(), &mut prepared).await;
-    let prepared = match made {
-        Ok(Ok(outcome)) => outcome.map_err(|error| errors::storage(&error))?,
-        Ok(Err(_)) => return Err(errors::storage_dropped()),
-        Err(_) => {
-            let put = Put::new(node, checked, parties, write, (Bytes::new(), 0));
-            return Err(put.disk_was_late(prepared, steps));
+    if stand_in_for.is_some() && checked.intent.action == Action::Touch {
+        // A read of all replicas must find every touch; see `ReadCoverage`.
+        return Err(refused_at_once(&checked, &parties.homes));
+    }
+    if checked.intent.needs_read() {
+        Box::pin(checked.read_quorum(node)).await?;
+    }
+    let (prepared, synced) = loop {
+        let (key, intent) = (checked.key.clone(), checked.intent.clone());
+        let fresh_actor = Actor(clock::random_u64());
+        let (mut prepared, synced) =
+            node.store.coordinate(key, intent, stand_in_for, clock::now_ms(), fresh_actor);
+        match tokio::time::timeout_at(checked.deadline.into(), &mut prepared).await {
+            Ok(Ok(Ok(prepared))) => break (prepared, synced),
+            // Only an intent without a read is refused like this, so it happens once.
+            Ok(Ok(Err(StoreError::Refused(WriteRefused::NeedsRead)))) => {
+                Box::pin(checked.read_reachable(node, &parties)).await?;
+            }
+            Ok(Ok(Err(StoreError::Refused(WriteRefused::NotOneValue(values))))) => {
+                return Err(errors::not_one_value(checked.key.bytes(), values));
+            }
+            Ok(Ok(Err(error))) => return Err(errors::storage(&error)),
+            Ok(Err(_)) => return Err(errors::storage_dropped()),
+            Err(_) => {
+                let put = Put::new(node, checked, parties, write, (Bytes::new(), 0));
+                return Err(put.disk_was_late(prepared, steps));
+            }
         }
     };
     Put::see_through(node, (checked, parties), (write, steps), prepared, own_disk(synced)).await

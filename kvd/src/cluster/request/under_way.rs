@@ -129,7 +129,8 @@ impl Put {
         let object = (prepared.encoded, prepared.siblings);
         let mut put = Self::new(node, checked, parties, write, object);
         (put.outranked_by, put.sum) = (prepared.outranked_by, prepared.sum);
-        put.conclude(steps, own_disk, prepared.dot)
+        let context = put.checked.seal(&prepared.context);
+        put.conclude(steps, own_disk, (prepared.dot, context))
     }
 
     /// Sees it through to the answer, which comes when W have it on disk; the remaining replicas get it
@@ -138,13 +139,13 @@ impl Put {
         mut self: Box<Self>,
         mut steps: Vec<WriteStep>,
         own_disk: OwnDisk,
-        dot: Dot,
+        (dot, context): (Dot, Bytes),
     ) -> Result<WriteReply, Failure> {
         self.waits_for(own_disk.clone());
         loop {
             let next = match self.run(steps).await {
                 End::Met => {
-                    let reply = self.reply(dot);
+                    let reply = self.reply(dot, context);
                     self.finish_behind_the_answer();
                     return Ok(reply);
                 }
@@ -380,7 +381,7 @@ impl Put {
         });
     }
 
-    fn reply(&self, dot: Dot) -> WriteReply {
+    fn reply(&self, dot: Dot, context: Bytes) -> WriteReply {
         let (cluster, acked) = (&self.checked.cluster, self.write.acked());
         let explain = self.checked.explain || self.node.intake.slow.is_slow(self.checked.started);
         let quorum = v1::Quorum {
@@ -392,7 +393,7 @@ impl Put {
             hinted: cluster.names_of(self.write.hinted().keys()),
         };
         WriteReply {
-            context: self.checked.context_after(dot),
+            context,
             dot: Some(wire_dot(dot)),
             quorum: Some(quorum),
             siblings: self.object.1,

@@ -1,4 +1,4 @@
-//! A client's put or delete: as it came, and checked.
+//! A client's put, delete, add or touch: as it was received, and validated.
 
 use super::get;
 use super::ttl::ttl_ms;
@@ -11,17 +11,18 @@ use crate::dynamo::feature::Feature;
 use crate::dynamo::key::Key;
 use crate::dynamo::layout::{Conflicts, Keyspace, Mode};
 use crate::dynamo::node::{RequestId, Uid};
-use crate::dynamo::object::{Intent, Rank, Record};
+use crate::dynamo::object::{Action, Intent, Rank, Record, Seen};
 use crate::dynamo::preference::{self, Parties};
 use crate::dynamo::quorum::Quorum;
 use crate::dynamo::route::{self, Writer};
 use crate::dynamo::value::{Codec, Value};
-use crate::dynamo::version::{Clock, Dot};
 use crate::dynamo::write::WriteSpec;
 use crate::errors::{self, Failure};
 use crate::storage::record::value_checksum;
 use bytes::Bytes;
-use proto::v1::{CoordinateCall, DeleteRequest, GetRequest, PutRequest, coordinate_call};
+use proto::v1::{
+    CoordinateCall, DeleteRequest, GetRequest, PutRequest, TouchRequest, coordinate_call,
+};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -47,13 +48,30 @@ impl Order {
     }
 }
 
-/// A put or a delete, as it came.
+/// A write as it was received. An add is a put with `adds`.
 pub(super) enum ClientWrite {
     Put(PutRequest),
     Delete(DeleteRequest),
+    Touch(TouchRequest),
 }
 
-/// The same, checked.
+/// The fields that all kinds of write have in common.
+#[derive(Clone, Copy)]
+struct Fields<'a> {
+    verb: &'static str,
+    action: Action,
+    key: &'a Bytes,
+    /// `None` only for a delete.
+    value: Option<&'a Bytes>,
+    context: &'a Bytes,
+    ttl_ms: Option<u64>,
+    w: Option<u32>,
+    strict: Option<bool>,
+    timeout_ms: u32,
+    explain: bool,
+}
+
+/// A validated write.
 pub(super) struct Checked {
     pub(super) verb: &'static str,
     pub(super) cluster: Arc<Cluster>,
@@ -69,8 +87,6 @@ pub(super) struct Checked {
     pub(super) intent: Intent,
     /// Whether it has to be told of newer writes: see [`Order::is_above`].
     pub(super) is_above: bool,
-    /// What the client had seen: the base of the context it gets back.
-    pub(super) seen: Clock,
     pub(super) explain: bool,
     pub(super) started: Instant,
     pub(super) deadline: Instant,
@@ -83,6 +99,7 @@ impl ClientWrite {
         let id = match self {
             Self::Put(request) => &mut request.request_id,
             Self::Delete(request) => &mut request.request_id,
+            Self::Touch(_) => return Ok(RequestId::default()),
         };
         if id.is_empty() {
             *id = clock::random_u128().to_be_bytes().to_vec().into();
@@ -96,6 +113,7 @@ impl ClientWrite {
         match self {
             Self::Put(put) => &put.keyspace,
             Self::Delete(delete) => &delete.keyspace,
+            Self::Touch(touch) => &touch.keyspace,
         }
     }
 
@@ -103,6 +121,7 @@ impl ClientWrite {
         match self {
             Self::Put(put) => put.only_if != 0,
             Self::Delete(delete) => delete.only_if != 0,
+            Self::Touch(_) => false,
         }
     }
 
@@ -111,6 +130,7 @@ impl ClientWrite {
         match self {
             Self::Put(put) => put.replace && put.context.is_empty(),
             Self::Delete(delete) => delete.replace && delete.context.is_empty(),
+            Self::Touch(_) => false,
         }
     }
 
@@ -121,14 +141,18 @@ impl ClientWrite {
         context: Bytes,
         checked: &mut Checked,
     ) -> Result<(), Failure> {
-        let seen = checked.cluster.sealer.open(&checked.key, &context);
-        checked.seen = seen.map_err(|error| errors::context(&error))?;
-        checked.intent.context = Some(checked.seen.clone());
+        let seen = checked.cluster.sealer.open_seen(&checked.key, &context);
+        checked.intent.context = Some(seen.map_err(|error| errors::context(&error))?);
+        self.set_context(context);
+        Ok(())
+    }
+
+    pub(super) fn set_context(&mut self, context: Bytes) {
         match self {
             Self::Put(put) => put.context = context,
             Self::Delete(delete) => delete.context = context,
+            Self::Touch(_) => {}
         }
-        Ok(())
     }
 
     /// With a failure that leaves it in doubt the client is told what makes the same request the same write.
@@ -136,96 +160,128 @@ impl ClientWrite {
         let (context, request_id) = match self {
             Self::Put(put) => (put.context.clone(), put.request_id.clone()),
             Self::Delete(delete) => (delete.context.clone(), delete.request_id.clone()),
+            Self::Touch(_) => return failure,
         };
         errors::to_be_repeated(failure, context, request_id)
     }
 
+    fn fields(&self) -> Fields<'_> {
+        static NONE: Bytes = Bytes::new();
+        match self {
+            Self::Put(put) => Fields {
+                verb: if put.adds.is_some() { "add" } else { "put" },
+                action: put.adds.map_or(Action::Write, Action::Add),
+                key: &put.key,
+                value: Some(&put.value),
+                context: &put.context,
+                ttl_ms: put.ttl_ms,
+                w: put.w,
+                strict: put.strict,
+                timeout_ms: put.timeout_ms,
+                explain: put.explain,
+            },
+            Self::Delete(delete) => Fields {
+                verb: "delete",
+                action: Action::Write,
+                key: &delete.key,
+                value: None,
+                context: &delete.context,
+                ttl_ms: None,
+                w: delete.w,
+                strict: delete.strict,
+                timeout_ms: delete.timeout_ms,
+                explain: delete.explain,
+            },
+            Self::Touch(touch) => Fields {
+                verb: "touch",
+                action: Action::Touch,
+                key: &touch.key,
+                value: Some(&NONE),
+                context: &NONE,
+                ttl_ms: touch.ttl_ms,
+                w: None,
+                strict: None,
+                timeout_ms: touch.timeout_ms,
+                explain: false,
+            },
+        }
+    }
+
+    /// Validates the write against its keyspace and the cluster's protocol level.
     pub(super) fn check(
         &self,
-        cluster: Arc<Cluster>,
+        node: &Node,
         request: RequestId,
         order: Order,
         started: Instant,
     ) -> Result<Checked, Failure> {
-        let (verb, keyspace_name, key, value, context, w, strict, timeout_ms, explain) = match self
-        {
-            Self::Put(put) => (
-                "put",
-                &put.keyspace,
-                &put.key,
-                Some(&put.value),
-                &put.context,
-                put.w,
-                put.strict,
-                put.timeout_ms,
-                put.explain,
-            ),
-            Self::Delete(del) => (
-                "delete",
-                &del.keyspace,
-                &del.key,
-                None,
-                &del.context,
-                del.w,
-                del.strict,
-                del.timeout_ms,
-                del.explain,
-            ),
-        };
-        let keyspace = cluster.keyspace(keyspace_name)?.clone();
+        let cluster = node.cluster()?;
+        let fields = self.fields();
+        let Fields { verb, action, value, context, mut w, mut strict, explain, .. } = fields;
+        let keyspace = cluster.keyspace(self.keyspace())?.clone();
         if self.has_condition() {
             return Err(errors::not_linearizable(&keyspace.name));
         }
-        let key = Key::new(keyspace.id(), key.clone()).map_err(|error| errors::key(&error))?;
+        let key =
+            Key::new(keyspace.id(), fields.key.clone()).map_err(|error| errors::key(&error))?;
         let bytes = value.map_or(0, Bytes::len);
         if bytes > keyspace.value_bytes_max as usize {
             return Err(errors::value_too_large(bytes, keyspace.value_bytes_max, &keyspace.name));
         }
+        if action == Action::Touch && keyspace.ttl_max_ms > 0 {
+            // Otherwise a minority could keep a replaced value alive until its replacement is forgotten.
+            (w, strict) = (Some(keyspace.w.max(keyspace.n / 2 + 1).into()), Some(true));
+        }
         let quorum = Quorum::new(keyspace.n, "W", w, keyspace.w);
         let quorum = quorum.map_err(|error| errors::quorum_invalid(&error))?;
-        let seen = cluster.sealer.open(&key, context);
+        let seen = cluster.sealer.open_seen(&key, context);
         let seen = seen.map_err(|error| errors::context(&error))?;
-        let mode = mode(strict, &keyspace);
         let newest_wins = keyspace.conflicts == Conflicts::Newest;
-        let adds = match self {
-            Self::Put(put) => put.adds,
-            Self::Delete(_) => None,
-        };
-        if adds.is_some() && newest_wins {
+        let is_add = matches!(action, Action::Add(_));
+        if is_add && newest_wins {
             return Err(errors::no_sums(&keyspace.name));
+        }
+        let ttl = value.map_or(Ok(None), |_| ttl_ms(&keyspace, fields.ttl_ms))?;
+        let features = [
+            (ttl.is_some(), Feature::Expiry),
+            (is_add, Feature::Counters),
+            (is_add && fields.ttl_ms.is_some(), Feature::CounterTtl),
+        ];
+        for (_, feature) in features.into_iter().filter(|(is_used, _)| *is_used) {
+            node.require_feature(feature)?;
         }
         let record = Record {
             value: value.cloned().map(Value::Plain),
             request,
             checksum: value_checksum(key.bytes(), value.map(|value| &value[..])),
             rank: newest_wins.then_some(Rank(order.rank)),
-            ends_ms: self.ends_ms(&keyspace)?,
+            ends_ms: ttl.map(|ttl_ms| clock::now_ms() + ttl_ms),
         };
         let blind_delete = value.is_none() && context.is_empty() && !newest_wins;
-        let intent = Intent { context: (!blind_delete).then(|| seen.clone()), record, adds };
+        let intent = Intent {
+            action,
+            context: (!blind_delete).then_some(seen),
+            record,
+            uses_metadata: node.has_feature(Feature::ObjectMetadata),
+            read: None,
+        };
         Ok(Checked {
             verb,
             cluster,
-            keyspace: keyspace.name,
             key,
             quorum,
             w: w.map(|_| quorum.needed),
-            mode,
+            mode: mode(strict, &keyspace),
             strict,
             compression: keyspace.compression,
+            keyspace: keyspace.name,
             intent,
-            is_above: order.is_above,
-            seen,
+            // A touch has no rank of its own, so a newer write simply wins.
+            is_above: order.is_above || action == Action::Touch,
             explain,
             started,
-            deadline: deadline(started, timeout_ms),
+            deadline: deadline(started, fields.timeout_ms),
         })
-    }
-
-    /// When its value ends, by this node's clock.
-    fn ends_ms(&self, keyspace: &Keyspace) -> Result<Option<u64>, Failure> {
-        let Self::Put(put) = self else { return Ok(None) };
-        Ok(ttl_ms(keyspace, put.ttl_ms)?.map(|ttl_ms| clock::now_ms() + ttl_ms))
     }
 
     pub(super) fn forwarded(&self, checked: &Checked, timeout: Duration) -> CoordinateCall {
@@ -234,6 +290,9 @@ impl ClientWrite {
             Self::Put(put) => coordinate_call::Write::Put(PutRequest { timeout_ms, ..put.clone() }),
             Self::Delete(delete) => {
                 coordinate_call::Write::Delete(DeleteRequest { timeout_ms, ..delete.clone() })
+            }
+            Self::Touch(touch) => {
+                coordinate_call::Write::Touch(TouchRequest { timeout_ms, ..touch.clone() })
             }
         };
         let rank = checked.intent.record.rank.map_or(0, |rank| rank.0);
@@ -250,13 +309,6 @@ fn mode(strict: Option<bool>, keyspace: &Keyspace) -> Mode {
 }
 
 impl Checked {
-    /// Fails if a member is too old to store this write or to read it correctly.
-    pub(super) fn require_features(&self, node: &Node) -> Result<(), Failure> {
-        let expiry = self.intent.record.ends_ms.map(|_| Feature::Expiry);
-        let counter = self.intent.adds.map(|_| Feature::Counters);
-        expiry.into_iter().chain(counter).try_for_each(|feature| node.require_feature(feature))
-    }
-
     /// Goes on with what is known by now of the layouts: N, W and mode may be others there. A W that
     /// the client asked for and that has become too large is all there are.
     pub(super) fn goes_on_with(&mut self, cluster: Arc<Cluster>) {
@@ -364,10 +416,8 @@ impl Checked {
         route::write_spec(place, (node.uid, parties, self.mode), takes)
     }
 
-    /// The context that a client gets with its write: what it had seen, and this.
-    pub(super) fn context_after(&self, dot: Dot) -> Bytes {
-        let mut seen = self.seen.clone();
-        seen.add_dot(dot);
-        self.cluster.sealer.seal(&self.key, &seen).into()
+    /// The context for the reply.
+    pub(super) fn seal(&self, seen: &Seen) -> Bytes {
+        self.cluster.sealer.seal_seen(&self.key, seen)
     }
 }

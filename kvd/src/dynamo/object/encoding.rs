@@ -1,6 +1,6 @@
 //! The bytes of an object, as they are stored and sent. All integers are big-endian.
 //! ```text
-//! version u8 = 1 to 4
+//! version u8 = 1 to 5
 //! n u32, then n × (actor u64, counter u64)     clock: seen up to, actors ascending
 //! n u32, then n × (actor u64, counter u64)     clock: single dots, ascending
 //! n u32, then n × sibling, dots ascending:
@@ -12,21 +12,24 @@
 //!   length of what the client sent u32         only with a codec
 //!   value
 //! length u32, request history                  only in version 4
+//! metadata                                     only in version 5; see `metadata/encoding.rs`
 //! ```
-//! A linearizable register with a request history is of version 4. Any other object is of version 3 if a value in it has a time to live, or if it has a rank: then it is one write alone,
-//! the newest, or what a linearizable register holds. Else it is of version 2 if it holds a compressed value, and of
-//! version 1 if not: what several can say has one encoding, and nodes that read version 1 alone read it.
+//! An object is written in the lowest version that can represent it, so equal objects have equal bytes and
+//! older nodes can read whatever uses no newer feature. Version 2 adds compressed values, version 3 ranks
+//! and expiry times, version 4 the request history of a linearizable register, and version 5 metadata.
 
-use super::{Object, Rank, Record};
+use super::{Metadata, Object, Rank, Record};
 use crate::dynamo::clock::Counter;
 use crate::dynamo::node::RequestId;
 use crate::dynamo::small::{SmallMap, SmallSet};
 use crate::dynamo::value::{Codec, Value};
 use crate::dynamo::version::{Actor, Clock, Dot};
-use bytes::{Buf, BufMut, Bytes};
+use bytes::{Buf, BufMut, Bytes, TryGetError};
 
-/// The newest version, which adds the request history.
-const VERSION: u8 = 4;
+/// The newest version, which adds metadata.
+const VERSION: u8 = 5;
+/// The version with a request history.
+const VERSION_HISTORY: u8 = 4;
 /// The version with ranks and expiry times.
 const VERSION_TERMS: u8 = 3;
 /// The one with compressed values.
@@ -56,6 +59,12 @@ pub enum DecodeError {
     Malformed(&'static str),
 }
 
+impl From<TryGetError> for DecodeError {
+    fn from(_: TryGetError) -> Self {
+        Self::Short
+    }
+}
+
 impl Object {
     /// Length of [`Object::encode`], bytes.
     pub fn encoded_len(&self) -> usize {
@@ -70,8 +79,9 @@ impl Object {
             _ => 2 + 8 * (record.rank.iter().count() + record.ends_ms.iter().count()),
         };
         let terms: usize = self.siblings.values().map(terms).sum();
-        let history = if version == VERSION { 4 + self.history.len() } else { 0 };
-        self.bare_len() + terms + history + self.values().map(value).sum::<usize>()
+        let history = if version == VERSION_HISTORY { 4 + self.history.len() } else { 0 };
+        let metadata = self.metadata.encode().len();
+        self.bare_len() + terms + history + metadata + self.values().map(value).sum::<usize>()
     }
 
     /// The same had no value been compressed: what it takes to show them, bytes.
@@ -92,7 +102,8 @@ impl Object {
     /// The oldest version that can say it.
     fn version(&self) -> u8 {
         match () {
-            () if !self.history.is_empty() => VERSION,
+            () if !self.metadata.is_empty() => VERSION,
+            () if !self.history.is_empty() => VERSION_HISTORY,
             () if self.siblings.values().any(Record::has_terms) => VERSION_TERMS,
             () if self.values().any(|value| value.codec().is_some()) => VERSION_COMPRESSED,
             () => VERSION_PLAIN,
@@ -118,10 +129,11 @@ impl Object {
             out.put_u32(record.checksum);
             put_value(out, record, version);
         }
-        if version == VERSION {
+        if version == VERSION_HISTORY {
             out.put_u32(self.history.len() as u32);
             out.put_slice(&self.history);
         }
+        out.put_slice(&self.metadata.encode());
     }
 
     /// Reads what [`Object::encode`] wrote. Values share the memory of `bytes`.
@@ -148,14 +160,18 @@ impl Object {
             return Err(DecodeError::Malformed("more than the newest write"));
         }
         let mut history = Bytes::new();
-        if version == VERSION {
+        if version == VERSION_HISTORY {
             if !is_ranked {
                 return Err(DecodeError::Malformed("a request history outside a register"));
             }
             let length = get_count(&mut bytes, 1)?;
             history = bytes.split_to(length);
         }
-        let object = Self { clock, siblings, history, mine: None, is_partial: false };
+        let metadata = match version {
+            VERSION => Metadata::decode(&mut bytes)?,
+            _ => Metadata::default(),
+        };
+        let object = Self { clock, siblings, history, metadata, mine: None, is_partial: false };
         match bytes.len() {
             0 if object.version() != version => {
                 Err(DecodeError::Malformed("a version newer than it needs"))

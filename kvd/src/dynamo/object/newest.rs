@@ -126,7 +126,7 @@ mod tests {
 
         fn coordinate(&mut self, put: usize) {
             let Put { coordinator: at, rank, round, .. } = self.puts[put];
-            let intent = Intent { context: None, record: record(put as u128, rank.0), adds: None };
+            let intent = Intent::new(None, record(put as u128, rank.0));
             let minter = Minter {
                 incarnation: Incarnation(1),
                 clock: &mut self.clocks[at],

@@ -2,7 +2,8 @@
 //! them all needs only to know which there are.
 
 use super::encoding::{self, DecodeError};
-use super::{Intent, Object, Rank, Record};
+use super::metadata::NEVER;
+use super::{Action, Intent, Metadata, Object, Rank, Record};
 use crate::dynamo::node::RequestId;
 use crate::dynamo::small::SmallMap;
 use crate::dynamo::version::{Clock, Dot};
@@ -10,11 +11,12 @@ use bytes::{Buf, BufMut, Bytes};
 
 const SIBLING_BYTES: usize = encoding::DOT_BYTES + 16 + 4 + 1;
 
-/// Clock and siblings of an object; of each value only that there is one.
+/// The clock, siblings and metadata of an object, without the bytes of its values.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Outline {
     clock: Clock,
     siblings: SmallMap<Dot, Sibling>,
+    metadata: Metadata,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -43,7 +45,8 @@ impl Outline {
     /// That of an object.
     pub fn of(object: &Object) -> Self {
         let siblings = object.siblings.iter().map(|(dot, record)| (*dot, Sibling::of(record)));
-        Self { clock: object.clock.clone(), siblings: siblings.collect() }
+        let metadata = object.metadata.clone();
+        Self { clock: object.clock.clone(), siblings: siblings.collect(), metadata }
     }
 
     /// Which writes the object sums up.
@@ -56,9 +59,15 @@ impl Outline {
         self.siblings.keys()
     }
 
-    /// Whether it holds a value.
+    /// The object's metadata.
+    pub fn metadata(&self) -> &Metadata {
+        &self.metadata
+    }
+
+    /// Whether it holds a value or a counter, which may have expired.
     pub fn has_value(&self) -> bool {
         self.siblings.values().any(|sibling| sibling.has_value)
+            || self.metadata.shards_end_ms().is_some()
     }
 
     /// Whether any sibling is a tombstone.
@@ -68,9 +77,9 @@ impl Outline {
 
     /// When its last value ends, if each has an end; `None` too without any value.
     pub fn ends_ms(&self) -> Option<u64> {
-        let values = self.siblings.values().filter(|sibling| sibling.has_value);
-        let ends = values.map(|sibling| sibling.ends_ms.unwrap_or(u64::MAX));
-        ends.max().filter(|ends_ms| *ends_ms < u64::MAX)
+        let values = self.siblings.iter().filter(|(_, sibling)| sibling.has_value);
+        let ends = values.map(|(dot, sibling)| self.metadata.ends_ms(*dot, sibling.ends_ms));
+        ends.chain(self.metadata.shards_end_ms()).max().filter(|ends_ms| *ends_ms != NEVER)
     }
 
     /// The one write in it, if the newest wins.
@@ -82,10 +91,13 @@ impl Outline {
     /// What [`Object::coordinate`] may be given in the object's place, to the same end. `None`: a value
     /// stays, as all do after an earlier try of the same write.
     pub fn before_write(&self, intent: &Intent) -> Option<Object> {
+        if intent.action != Action::Write || intent.read.is_some() || self.metadata.has_counter() {
+            return None;
+        }
         if intent.record.rank.is_some() || self.newest().is_some() {
             return self.before_newer(intent.record.rank, intent.record.request);
         }
-        let context = intent.context.as_ref().unwrap_or(&self.clock);
+        let context = intent.context.as_ref().map_or(&self.clock, |seen| &seen.clock);
         let stays = |dot: &Dot, it: &Sibling| it.has_value && !context.covers(*dot);
         if self.siblings.values().any(|it| it.request == intent.record.request)
             || self.siblings.iter().any(|(dot, it)| stays(dot, it))
@@ -94,11 +106,14 @@ impl Outline {
         }
         let tombstones = self.siblings.iter().filter(|(_, it)| !it.has_value);
         let tombstones = tombstones.map(|(dot, it)| (*dot, it.emptied()));
-        Some(Object::from_parts(self.clock.clone(), tombstones))
+        Some(self.object(tombstones))
     }
 
     /// What `other` may be merged into in the object's place, to the same end. `None`: a value stays.
     pub fn before_merge(&self, other: &Object) -> Option<Object> {
+        if self.metadata.has_counter() {
+            return None;
+        }
         let theirs = other.newest().map(|(rank, _)| rank);
         if theirs.is_some() || self.newest().is_some() {
             return self.before_newer(theirs, RequestId(0));
@@ -109,7 +124,7 @@ impl Outline {
         }
         // The merge takes them away, and has to find them for that.
         let siblings = self.siblings.iter().map(|(dot, it)| (*dot, it.emptied()));
-        Some(Object::from_parts(self.clock.clone(), siblings))
+        Some(self.object(siblings))
     }
 
     /// What a write of this rank takes the place of, or leaves as it is: whatever is older goes.
@@ -119,7 +134,7 @@ impl Outline {
             return None;
         }
         let siblings = self.siblings.iter().map(|(dot, it)| (*dot, it.emptied()));
-        Some(Object::from_parts(self.clock.clone(), siblings))
+        Some(self.object(siblings))
     }
 
     /// The object, if `other` has each of its values.
@@ -129,11 +144,15 @@ impl Outline {
             Some((*dot, if it.has_value { there()?.clone() } else { it.emptied() }))
         });
         let siblings = siblings.collect::<Option<Vec<_>>>()?;
-        Some(Object::from_parts(self.clock.clone(), siblings))
+        Some(self.object(siblings))
+    }
+
+    fn object(&self, siblings: impl IntoIterator<Item = (Dot, Record)>) -> Object {
+        Object::from_parts(self.clock.clone(), siblings).with_metadata(self.metadata.clone())
     }
 
     /// Appends its bytes: clock as in an object · n u32 · n × (dot, request u128, checksum u32, terms as in an
-    /// object, with 1 in their flags if there is a value).
+    /// object, with 1 in their flags if there is a value) · the metadata, if there is any.
     pub fn encode_into(&self, out: &mut Vec<u8>) {
         encoding::put_clock(out, &self.clock);
         out.put_u32(self.siblings.len() as u32);
@@ -143,6 +162,7 @@ impl Outline {
             out.put_u32(it.checksum);
             encoding::put_terms(out, (it.rank, it.ends_ms), it.has_value);
         }
+        out.put_slice(&self.metadata.encode());
     }
 
     /// Reads what [`Outline::encode_into`] wrote.
@@ -163,8 +183,12 @@ impl Outline {
             }
             siblings.insert(dot, Sibling { request, checksum, has_value, rank, ends_ms });
         }
+        let metadata = match bytes.is_empty() {
+            true => Metadata::default(),
+            false => Metadata::decode(&mut bytes)?,
+        };
         match bytes.len() {
-            0 => Ok(Self { clock, siblings }),
+            0 => Ok(Self { clock, siblings, metadata }),
             more => Err(DecodeError::Trailing(more)),
         }
     }
@@ -199,7 +223,7 @@ mod tests {
         let clock = Clock::of_dots([dot]);
         let ranked = Object::from_parts(clock.clone(), [(dot, record(Some(Rank(5))))]);
         let later = Record { request: RequestId(2), ..record(None) };
-        let intent = Intent { context: Some(clock.clone()), record: later, adds: None };
+        let intent = Intent::new(Some(clock.clone()), later);
         assert_eq!(Outline::of(&ranked).before_write(&intent), None, "its value is looked at");
         assert_eq!(Outline::of(&ranked).before_merge(&Object::from_parts(clock, [])), None);
         let (done, dot) = coordinated(ranked, &intent).unwrap();
@@ -218,7 +242,7 @@ mod tests {
         let put = Some(Value::Plain("put meanwhile".into()));
         let clock = Clock::of_dots([dot(1), dot(2)]);
         let object = Object::from_parts(clock, [record(None, 1), record(put, 2)]);
-        let again = Intent { context: None, record: record(None, 1).1, adds: None };
+        let again = Intent::new(None, record(None, 1).1);
         assert_eq!(Outline::of(&object).before_write(&again), None);
     }
 
@@ -267,11 +291,7 @@ mod tests {
             let earlier = c.siblings().values().next().filter(|_| retry).cloned();
             let value = (!deletes).then(|| Value::Plain("new".into()));
             let new = Record { value, request: RequestId(77), checksum: 7, rank: None, ends_ms: None };
-            let intent = Intent {
-                context: context[seen].clone(),
-                record: earlier.unwrap_or(new),
-                adds: None,
-            };
+            let intent = Intent::new(context[seen].clone(), earlier.unwrap_or(new));
             if let Some(outlined) = Outline::of(&a).before_write(&intent) {
                 prop_assert_eq!(coordinated(outlined, &intent), coordinated(a, &intent));
             }

@@ -1,10 +1,11 @@
 //! Objects: by example, and random histories against explicit sets of dots.
 
 use super::*;
+use crate::dynamo::clock::{Counter, HybridClock};
 use crate::dynamo::value::Codec;
 use bytes::Bytes;
 use proptest::prelude::*;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Of every three values one is as it was sent, one by each codec; some expire.
 fn intent(context: Option<Clock>, value: Option<&str>, request: u128) -> Intent {
@@ -19,7 +20,7 @@ fn intent(context: Option<Clock>, value: Option<&str>, request: u128) -> Intent 
     // Some have expired a moment after the tests here write.
     let ends_ms = [None, None, Some(1), Some(10), None][(request % 5) as usize];
     let (request, rank) = (RequestId(request), None);
-    Intent { context, record: Record { value, request, checksum: 7, rank, ends_ms }, adds: None }
+    Intent::new(context, Record { value, request, checksum: 7, rank, ends_ms })
 }
 
 /// A replica on its own: copy, incarnation and counters.
@@ -306,8 +307,9 @@ impl History {
         let (clock, dots) = if blind { Default::default() } else { (clock, dots) };
         let value = (!delete).then_some("v");
         let request = self.writes.len() as u128;
-        let tombstones: Vec<Dot> =
-            self.replicas[at].copy.iter().flat_map(|copy| copy.dead(0)).collect();
+        let siblings = self.replicas[at].copy.iter().flat_map(|copy| &copy.siblings);
+        let tombstones = siblings.filter(|(_, record)| record.value.is_none());
+        let tombstones: Vec<Dot> = tombstones.map(|(dot, _)| *dot).collect();
         let done = self.replicas[at].write(&intent(Some(clock), value, request));
         assert!(!self.writes.contains_key(&done.dot), "a dot was minted twice");
         // A write also covers the tombstones its coordinator holds.

@@ -4,13 +4,14 @@ use super::arcs::Change;
 use super::ballots::FACT_BALLOTS;
 use super::batch::Batch;
 use super::job::{Decided, Moved};
+use super::retire;
 use super::state::Inner;
 use super::totals::hint_key;
 use crate::clock;
 use crate::dynamo::key::Key;
 use crate::dynamo::merkle::Digest;
 use crate::dynamo::node::Uid;
-use crate::dynamo::object::Object;
+use crate::dynamo::object::{Mine, Object};
 use crate::dynamo::register::{Ask, Ballot, Register};
 use crate::storage::error::StoreError;
 use crate::storage::locks::{lock, read};
@@ -60,6 +61,7 @@ pub(super) fn merge(
         batch.remove(stored_key);
         return Ok(());
     }
+    retire::note(store, key, &copy);
     let bytes = record::encode(&stored_key, &copy).into();
     batch.record(stored_key, bytes, is_new);
     Ok(())
@@ -163,11 +165,13 @@ pub(super) fn reap(
     Ok(())
 }
 
+/// Merges an object into the hint for `target`. `mine` is the actor of a write that this node coordinated
+/// as a fallback.
 pub(super) fn keep_hint(
     store: &Inner,
     batch: &mut Batch,
     (target, key): (Uid, &Key),
-    object: &Object,
+    (object, mine): (&Object, Option<Mine>),
     now_ms: u64,
 ) -> Result<(), StoreError> {
     let hint_key = hint_key(target, &record::stored_key(key));
@@ -178,6 +182,9 @@ pub(super) fn keep_hint(
         before.map(|bytes| store.decode_or_damaged(&hint_key, bytes)).unwrap_or_default();
     if !kept.merge(object) {
         return Ok(());
+    }
+    if mine.is_some() {
+        kept = kept.with_mine(mine);
     }
     if kept.is_partial() {
         lost_hint(store, batch, target);

@@ -3,7 +3,7 @@
 use crate::dynamo::key::Key;
 use crate::dynamo::merkle::Digest;
 use crate::dynamo::node::Uid;
-use crate::dynamo::object::{Intent, Object, Rank};
+use crate::dynamo::object::{Action, Coordinated, Intent, Object, Rank, Seen};
 use crate::dynamo::register::{Ask, Refused, Register};
 use crate::dynamo::version::{Actor, Dot};
 use crate::storage::error::StoreError;
@@ -31,6 +31,22 @@ pub struct Prepared {
     pub outranked_by: Option<Rank>,
     /// Of an addition: the sum, as far as this replica knows.
     pub sum: Option<i64>,
+    /// The context for the reply.
+    pub context: Seen,
+}
+
+impl Prepared {
+    pub(super) fn new(encoded: Bytes, done: &Coordinated, intent: &Intent, now_ms: u64) -> Self {
+        let is_add = matches!(intent.action, Action::Add(_));
+        Self {
+            encoded,
+            siblings: done.object.value_count(now_ms) as u32,
+            dot: done.dot,
+            outranked_by: done.outranked_by(),
+            sum: is_add.then(|| done.object.sum(now_ms).ok()).flatten(),
+            context: done.context(intent, now_ms),
+        }
+    }
 }
 
 /// What became of one write of many.
@@ -98,6 +114,12 @@ pub(super) enum Job {
         only_tombstone: bool,
         synced: Synced,
     },
+    /// Marks a key's old actors, or completes the retirement that all members have `confirmed`.
+    Retire {
+        key: Key,
+        confirmed: Option<Digest>,
+        synced: Synced,
+    },
     KeepHint {
         target: Uid,
         key: Key,
@@ -160,6 +182,7 @@ impl Job {
             Self::Merge { synced, .. }
             | Self::ForgetBallots { synced, .. }
             | Self::Reap { synced, .. }
+            | Self::Retire { synced, .. }
             | Self::KeepHint { synced, .. }
             | Self::DropHint { synced, .. }
             | Self::Overflow { synced, .. }

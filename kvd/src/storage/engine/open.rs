@@ -194,6 +194,7 @@ impl Store {
             recent: RwLock::new(Recent { active: Layer::default(), frozen: frozen.clone() }),
             options: options.clone(),
             overflows: Mutex::default(),
+            retirable: Mutex::default(),
             opened: clock::now(),
             arcs: Mutex::new(Arcs::of(&hints)),
             hints: Mutex::new(hints),

@@ -22,7 +22,7 @@ use crate::storage::wal::{Space, is_segment};
 use crate::telemetry::{Counted, Latencies};
 use bytes::Bytes;
 use proto::token::Token;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io;
 use std::ops::Bound;
@@ -72,6 +72,8 @@ pub(super) struct Inner {
     pub(super) options: StoreOptions,
     /// When a hint for a node was last not kept, or given up; not known of before the store was opened.
     pub(super) overflows: Mutex<BTreeMap<Uid, Instant>>,
+    /// Keys that were written with more actors than they need.
+    pub(super) retirable: Mutex<BTreeSet<Key>>,
     pub(super) opened: Instant,
     /// How much is kept for other nodes. Changed by the writer alone.
     pub(super) hints: Mutex<BTreeMap<Uid, HintTotals>>,

@@ -88,8 +88,8 @@ impl Store {
     /// Applies a client's write under this node's actor. The first result comes when the object is
     /// made, the second when it is on disk.
     ///
-    /// With `stand_in_for`, this node is no replica of the key: the write is named by an actor of its
-    /// own and kept as a hint for that one, which is.
+    /// With `stand_in_for`, this node is no replica of the key: the write is applied to the hint for
+    /// that replica.
     pub fn coordinate(
         &self,
         key: Key,
@@ -99,7 +99,7 @@ impl Store {
         fresh_actor: Actor,
     ) -> (Answer<Prepared>, Answer<()>) {
         crate::panics::inject("storage", key.bytes());
-        let bytes = intent.record.value.as_ref().map_or(0, |value| value.stored().len());
+        let bytes = intent.size();
         let (prepared, when_prepared) = oneshot::channel();
         let (synced, when_synced) = oneshot::channel();
         let job =
@@ -115,10 +115,7 @@ impl Store {
         writes: Vec<(Key, Intent, Actor)>,
         now_ms: u64,
     ) -> (Answer<Vec<Made>>, Answer<()>) {
-        let value = |(_, intent, _): &(Key, Intent, Actor)| {
-            intent.record.value.as_ref()?.stored().len().into()
-        };
-        let bytes = writes.iter().filter_map(value).sum::<usize>();
+        let bytes = writes.iter().map(|(_, intent, _)| intent.size()).sum();
         let (prepared, when_prepared) = oneshot::channel();
         let (synced, when_synced) = oneshot::channel();
         self.inner.submit(Job::CoordinateAll { writes, now_ms, prepared, synced }, bytes);

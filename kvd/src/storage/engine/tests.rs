@@ -83,7 +83,7 @@ pub(super) fn put(store: &Store, name: &str, value: &str, request: u128) -> Dot 
         rank: None,
         ends_ms: None,
     };
-    let intent = Intent { context: Some(Clock::new()), record, adds: None };
+    let intent = Intent::new(Some(Clock::new()), record);
     let (prepared, synced) = store.coordinate(key(name), intent, None, 1000, Actor(request as u64));
     synced.blocking_recv().unwrap().unwrap();
     prepared.blocking_recv().unwrap().unwrap().dot
@@ -207,7 +207,7 @@ fn one_key_written_again_and_again_does_not_grow_the_log_for_ever() {
         let value = Some(Value::Plain(value.clone().into()));
         let record =
             Record { value, request: RequestId(request), checksum: 0, rank: None, ends_ms: None };
-        let intent = Intent { context, record, adds: None };
+        let intent = Intent::new(context, record);
         let (_, synced) = store.coordinate(key("k"), intent, None, 1000, Actor(9));
         synced.blocking_recv().unwrap().unwrap();
     }

@@ -4,17 +4,18 @@
 use super::apply::{decide, drop_hint, forget_ballots, keep_hint, merge, reap, shift, show_damage};
 use super::batch::Batch;
 use super::job::{Job, Prepared, Queued, Synced, answer_all};
+use super::retire;
 use super::state::Inner;
 use super::{pace, totals};
 use crate::dynamo::clock::HybridClock;
 use crate::dynamo::key::Key;
 use crate::dynamo::node::{Incarnation, Uid};
-use crate::dynamo::object::{Additions, Coordinated, Intent, Minter, Object};
+use crate::dynamo::object::{Action, Additions, Coordinated, Intent, Minter, Object};
 use crate::dynamo::version::Actor;
 use crate::storage::error::StoreError;
 use crate::storage::locks::{lock, read, write};
 use crate::storage::record::{self, Placed};
-use crate::storage::wal::{Entry, Group, Log};
+use crate::storage::wal::{Entry, Group, Log, Space};
 use crate::{clock, preemption};
 use bytes::Bytes;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -215,8 +216,12 @@ impl Writer {
                     batch.synced.push(synced);
                     reap(store, batch, (&key, digest), only_tombstone)?;
                 }
+                Job::Retire { key, confirmed, synced } => {
+                    batch.synced.push(synced);
+                    retire::advance(store, batch, &key, confirmed)?;
+                }
                 Job::KeepHint { target, key, object, now_ms, synced } => {
-                    match keep_hint(store, batch, (target, &key), &object, now_ms) {
+                    match keep_hint(store, batch, (target, &key), (&object, None), now_ms) {
                         Ok(()) => batch.synced.push(synced),
                         Err(full @ StoreError::HintsFull) => drop(synced.send(Err(full))),
                         Err(stopped) => {
@@ -309,9 +314,7 @@ impl Writer {
         (now_ms, fresh_actor): (u64, Actor),
     ) -> Result<Prepared, StoreError> {
         let stored_key = Bytes::from(record::stored_key(key));
-        let without_values = |placed: &Placed| {
-            if intent.adds.is_some() { None } else { placed.before_write(intent) }
-        };
+        let without_values = |placed: &Placed| placed.before_write(intent);
         let local = batch.current(store, &stored_key, without_values)?;
         let is_new = local.is_none();
         let incarnation = *read(&store.incarnation);
@@ -320,14 +323,12 @@ impl Writer {
         let object_at = bytes.len() - done.object.encoded_len();
         let encoded = bytes.slice(object_at..);
         batch.record(stored_key, bytes, is_new);
-        let (siblings, outranked_by) = (done.object.live(now_ms).len() as u32, done.outranked_by());
-        let sum = intent.adds.and_then(|_| done.object.sum(now_ms).ok());
-        Ok(Prepared { encoded, siblings, dot: done.dot, outranked_by, sum })
+        retire::note(store, key, &done.object);
+        Ok(Prepared::new(encoded, &done, intent, now_ms))
     }
 
-    /// Coordinates a write of a key this node is no replica of, since no replica can be reached. It
-    /// has no copy and so no actor for the key: each such write is named by an actor of its own, and
-    /// covers what its client has seen and nothing else.
+    /// Coordinates a write as a fallback, because no replica is reachable. The hint for `home` serves as
+    /// this node's copy, so all writes share one actor until that hint is delivered.
     fn stand_in(
         &mut self,
         store: &Inner,
@@ -336,15 +337,13 @@ impl Writer {
         intent: &Intent,
         (now_ms, fresh_actor): (u64, Actor),
     ) -> Result<Prepared, StoreError> {
-        let incarnation = Incarnation(0); // none: the actor is not used again
-        let done = self.mint(batch, (key, None), intent, incarnation, (now_ms, fresh_actor))?;
-        let object = done.object.with_mine(None);
-        keep_hint(store, batch, (home, key), &object, now_ms)?;
-        let siblings = object.live(now_ms).len() as u32;
-        // What is kept for a home says nothing of what others have.
-        let (encoded, outranked_by) = (object.encode().into(), None);
-        let sum = intent.adds.and_then(|_| object.sum(now_ms).ok());
-        Ok(Prepared { encoded, siblings, dot: done.dot, outranked_by, sum })
+        let hint_key = totals::hint_key(home, &record::stored_key(key));
+        let hint = batch.newest(store, Space::Hints, &hint_key)?;
+        let local = hint.and_then(|bytes| record::decode(&hint_key, bytes).ok());
+        let incarnation = *read(&store.incarnation);
+        let done = self.mint(batch, (key, local), intent, incarnation, (now_ms, fresh_actor))?;
+        keep_hint(store, batch, (home, key), (&done.object, done.object.mine()), now_ms)?;
+        Ok(Prepared::new(done.object.encode().into(), &done, intent, now_ms))
     }
 
     /// Applies a client's write to a copy, under a new dot unless it is a retry.
@@ -358,9 +357,9 @@ impl Writer {
     ) -> Result<Coordinated, StoreError> {
         let minter = Minter { incarnation, clock: &mut self.clock, now_ms, fresh_actor };
         let checksum = |number: &[u8]| record::value_checksum(key.bytes(), Some(number));
-        let done = match intent.adds {
-            Some(by) => self.additions.coordinate(local, (&intent.record, by), checksum, minter)?,
-            None => Object::coordinate(local, intent, minter)?,
+        let done = match intent.action {
+            Action::Add(by) => self.additions.coordinate(local, (intent, by), checksum, minter)?,
+            Action::Write | Action::Touch => Object::coordinate(local, intent, minter)?,
         };
         if let Some(ceiling) = done.ceiling {
             batch.fact(FACT_CEILING, Bytes::copy_from_slice(&ceiling.0.to_be_bytes()));

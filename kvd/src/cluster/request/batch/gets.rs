@@ -5,7 +5,8 @@ use crate::clock;
 use crate::cluster::node::peer::Peer;
 use crate::cluster::node::{Cluster, Node, deadline};
 use crate::cluster::replica::{many, read_many_on};
-use crate::cluster::request::{get, hedge_after, rank, sibling, take_long, value};
+use crate::cluster::request::shown::{self, Purpose};
+use crate::cluster::request::{get, hedge_after, rank, take_long, value};
 use crate::dynamo::key::Key;
 use crate::dynamo::layout::{Keyspace, Mode};
 use crate::dynamo::node::Uid;
@@ -44,6 +45,7 @@ type Told = (Uid, Vec<usize>, Option<Vec<Object>>);
 
 /// Reads many keys of one keyspace as its gets do.
 struct Reader {
+    purpose: Purpose,
     node: Arc<Node>,
     cluster: Arc<Cluster>,
     keyspace: Keyspace,
@@ -54,6 +56,7 @@ struct Reader {
 }
 
 pub(super) async fn get_all(
+    purpose: Purpose,
     node: &Arc<Node>,
     mut request: GetManyRequest,
     started: Instant,
@@ -65,7 +68,7 @@ pub(super) async fn get_all(
     let keys = std::mem::take(&mut request.keys);
     let until = deadline(started, request.timeout_ms);
     let node = Arc::clone(node);
-    let reader = Reader { node, cluster, keyspace, request, quorum, started, until };
+    let reader = Reader { purpose, node, cluster, keyspace, request, quorum, started, until };
     Ok(reader.run(keys).await)
 }
 
@@ -206,12 +209,10 @@ impl Reader {
             return Ok(GetReply::default());
         }
         let sealer = &self.cluster.sealer;
-        let live = object.live(now_ms).into_iter().map(|(dot, record)| {
-            let context = sealer.seal(key, &object.context_of(dot)).into();
-            Ok(sibling(dot, record, value::prove(key, record)?, context))
-        });
-        let siblings = live.collect::<Result<_, Failure>>()?;
-        let context = sealer.seal(key, object.clock()).into();
+        let visible = shown::visible(key, object, now_ms);
+        let sibling = |it| Ok(shown::sibling(sealer, key, it, value::prove(key, &it.record)?));
+        let siblings = visible.iter().map(sibling).collect::<Result<_, Failure>>()?;
+        let context = sealer.seal_seen(key, &object.context(self.purpose.scope(now_ms)));
         Ok(GetReply { siblings, context, ..GetReply::default() })
     }
 
@@ -224,7 +225,7 @@ impl Reader {
             explain: true,
             ..GetRequest::default()
         };
-        let outcome = match get::get(&self.node, request, self.started).await {
+        let outcome = match get::get_for(self.purpose, &self.node, request, self.started).await {
             Ok(GetReply { siblings, context, replicas, .. }) => {
                 let held_by = match self.keyspace.is_linearizable() {
                     // A linearizable read lists no replicas, but only returns what a majority holds.

@@ -11,6 +11,7 @@ mod puts;
 mod sending;
 
 use crate::cluster::node::{Node, deadline};
+use crate::cluster::request::shown::Purpose;
 use crate::errors::{self, Failure};
 use proto::v1::{GetManyReply, GetManyRequest, PutRequest, WriteReply};
 use puts::Asked;
@@ -67,7 +68,7 @@ impl Batches {
     ) -> Result<GetManyReply, Failure> {
         is_allowed(request.keys.len())?;
         let _turn = self.turn(deadline(started, request.timeout_ms)).await?;
-        gets::get_all(&self.node, request, started).await
+        gets::get_all(Purpose::Show, &self.node, request, started).await
     }
 
     async fn turn(&self, until: Instant) -> Result<SemaphorePermit<'_>, Failure> {

@@ -8,14 +8,17 @@ use crate::cluster::node::peer::Peer;
 use crate::cluster::node::{Node, deadline};
 use crate::cluster::request::put::{self, above_all};
 use crate::cluster::request::rank;
+use crate::cluster::request::shown::Purpose;
 use crate::cluster::request::write::{Checked, ClientWrite, Order};
 use crate::dynamo::layout::Conflicts;
 use crate::dynamo::node::{KeyspaceId, RequestId, Uid};
+use crate::dynamo::object::WriteRefused;
 use crate::dynamo::preference::Parties;
 use crate::dynamo::route::Coordinator;
 use crate::dynamo::value::Value;
 use crate::dynamo::write::{Write, WriteStep};
 use crate::errors::{self, Failure};
+use crate::storage::StoreError;
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
 use proto::v1::{
@@ -82,6 +85,17 @@ impl OnePut {
             node.stats.count_failure(&failure);
         }
         (self.at, Err(failure))
+    }
+
+    /// Handles a refusal by this node's store. A put that needs a read of the replicas is retried on its
+    /// own, by the node that received it from the client.
+    pub(super) async fn refused(self, node: &Arc<Node>, error: StoreError) -> Ended {
+        match error {
+            StoreError::Refused(WriteRefused::NeedsRead) if !self.is_forwarded => {
+                Box::pin(self.goes_alone(node, false)).await
+            }
+            error => self.failed(node, errors::storage(&error)),
+        }
     }
 
     /// Sends it on as any other request, which may be the second time if `was_sent`.
@@ -194,7 +208,9 @@ async fn see_first(node: &Arc<Node>, puts: &mut [Asked], started: Instant) {
             let left = until.saturating_duration_since(clock::now()) / 2;
             let (timeout_ms, started) = (left.as_millis().max(1) as u32, clock::now());
             let request = GetManyRequest { keyspace: keyspace.clone(), keys, r: None, timeout_ms };
-            let Ok(found) = gets::get_all(node, request, started).await else { break };
+            let Ok(found) = gets::get_all(Purpose::Replace, node, request, started).await else {
+                break;
+            };
             if found.outcomes.is_empty() {
                 break;
             }
@@ -218,11 +234,10 @@ fn way(node: &Arc<Node>, asked: Asked, started: Instant) -> Result<Way, Failure>
     let (mut request, is_forwarded) = (ClientWrite::Put(put), order.is_some());
     let id = request.settle_id()?;
     let its_order = order.unwrap_or_else(|| Order::above(None));
-    let checked = request.check(node.cluster()?, id, its_order, started)?;
-    checked.require_features(node)?;
+    let checked = request.check(node, id, its_order, started)?;
     let newest_wins = checked.intent.record.rank.is_some();
     let reads_first = !is_forwarded && !newest_wins && request.is_to_replace();
-    if !reads_first && checked.cluster.history.is_settled() {
+    if !reads_first && !checked.intent.needs_read() && checked.cluster.history.is_settled() {
         let parties = checked.parties()?;
         let writer = checked.writer(node, &parties, is_forwarded);
         match writer.coordinator(|uid| checked.reaches(uid)) {

@@ -62,16 +62,19 @@ pub(super) async fn put_together(node: &Arc<Node>, mut group: Vec<Ready>) -> Vec
         Ok(Err(_)) => return all_failed(node, group, &errors::storage_dropped()),
         Err(_) => return are_late(node, group, prepared),
     };
-    let (mut ended, mut sent) = (Vec::new(), Vec::with_capacity(made.len()));
+    let (mut refused, mut sent) = (Vec::new(), Vec::with_capacity(made.len()));
     for (ready, made) in group.into_iter().zip(made) {
         match made {
             Ok(prepared) => sent.push(OneMade { ready, prepared }),
-            Err(refused) => ended.push(ready.put.failed(node, errors::storage(&refused))),
+            Err(error) => refused.push(ready.put.refused(node, error)),
         }
     }
+    let mut ended = Vec::new();
     if !sent.is_empty() {
         ended.extend(send(node, sent, own_disk(synced)).await);
     }
+    let refused = futures_util::stream::iter(refused).buffer_unordered(ALONE_AT_ONCE);
+    ended.extend(refused.collect::<Vec<Ended>>().await);
     ended
 }
 
@@ -269,7 +272,7 @@ async fn send(node: &Arc<Node>, made: Vec<OneMade>, own_disk: OwnDisk) -> Vec<En
             let Ready { put, checked, parties, set_out } = one.ready;
             let outcome = match is_met {
                 true => Ok(WriteReply {
-                    context: checked.context_after(one.prepared.dot),
+                    context: checked.seal(&one.prepared.context),
                     dot: Some(wire_dot(one.prepared.dot)),
                     siblings: one.prepared.siblings,
                     outranked_by: if checked.is_above { 0 } else { newer },

@@ -1,15 +1,14 @@
 //! What a page has found so far, and the page as the client gets it.
 
-use super::super::{register, sibling, value};
+use super::super::{register, shown, value};
 use super::LIMIT_MAX;
 use crate::cluster::node::Cluster;
 use crate::dynamo::key::{Key, token};
 use crate::dynamo::layout::Keyspace;
 use crate::dynamo::node::{KeyspaceId, Uid};
-use crate::dynamo::object::Object;
+use crate::dynamo::object::{Object, Scope};
 use crate::dynamo::register::Register;
 use crate::dynamo::scan::{Place, fetch_limit};
-use crate::dynamo::version::Clock;
 use crate::errors::Failure;
 use bytes::Bytes;
 use prost::Message;
@@ -81,7 +80,7 @@ impl Found {
     /// them: returns where.
     pub(super) fn keep(&mut self, entries: Vec<(Bytes, Object)>) -> Option<Place> {
         for (key, object) in entries {
-            if object.live(self.now_ms).is_empty() {
+            if !object.has_value(self.now_ms) {
                 self.skipped += 1;
                 continue;
             }
@@ -114,19 +113,20 @@ impl Found {
         let keys = std::mem::take(&mut self.keys);
         let item = |(bytes, object): (Bytes, Object)| {
             let key = Key::new(keyspace.id(), bytes.clone()).ok()?; // a peer's nonsense: left out
-            let seal = |clock: &Clock| Bytes::from(cluster.sealer.seal(&key, clock));
-            let live = object.live(self.now_ms).into_iter().map(|(dot, record)| {
-                let value = match self.without_values {
-                    true => Bytes::new(),
-                    false => value::prove(&key, record)?,
-                };
-                Ok(sibling(dot, record, value, seal(&object.context_of(dot))))
-            });
             if keyspace.is_linearizable() {
                 return self.register(cluster, &key, Register::of(object)).transpose();
             }
-            let siblings = live.collect::<Result<_, Failure>>();
-            let context = seal(object.clock());
+            let visible = shown::visible(&key, &object, self.now_ms);
+            let siblings = visible.iter().map(|it| {
+                let value = match self.without_values {
+                    true => Bytes::new(),
+                    false => value::prove(&key, &it.record)?,
+                };
+                Ok(shown::sibling(&cluster.sealer, &key, it, value))
+            });
+            let siblings = siblings.collect::<Result<_, Failure>>();
+            let context = object.context(Scope::VisibleAt(self.now_ms));
+            let context = cluster.sealer.seal_seen(&key, &context);
             Some(siblings.map(|siblings| ScanItem { key: bytes, siblings, context }))
         };
         let items = keys.into_iter().filter_map(item).collect::<Result<_, _>>()?;

@@ -36,7 +36,7 @@ fn write_over(store: &Store, name: &str, (context, value): (Option<Clock>, &str)
     let value = Some(Value::Plain(value.to_owned().into()));
     let record =
         Record { value, request: RequestId(request), checksum: 0, rank: None, ends_ms: None };
-    let intent = Intent { context, record, adds: None };
+    let intent = Intent::new(context, record);
     let (_, synced) = store.coordinate(key(name), intent, None, 1000, Actor(request as u64));
     synced.blocking_recv().unwrap().unwrap();
 }
@@ -84,7 +84,7 @@ fn room_of_what_was_overwritten_and_deleted_is_given_back() {
             rank: None,
             ends_ms: None,
         };
-        let intent = Intent { context: None, record, adds: None };
+        let intent = Intent::new(None, record);
         let (_, synced) = store.coordinate(key(&format!("k{name}")), intent, None, 1000, Actor(7));
         synced.blocking_recv().unwrap().unwrap();
     }
@@ -123,7 +123,7 @@ fn one_damaged_record_keeps_none_of_its_neighbours_where_they_are() {
             let value = Some(Value::Plain(value(i).into()));
             let record =
                 Record { value, request: RequestId(i + 1), checksum: 0, rank: None, ends_ms: None };
-            let intent = Intent { context: Some(Clock::new()), record, adds: None };
+            let intent = Intent::new(Some(Clock::new()), record);
             store.coordinate(key(&format!("k{i}")), intent, None, 1000, Actor(i as u64 + 1)).1
         })
         .collect();

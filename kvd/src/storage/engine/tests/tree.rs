@@ -57,7 +57,7 @@ fn a_tombstone_is_listed_and_reaped_only_as_it_was_seen() {
             rank: None,
             ends_ms: None,
         };
-        let intent = Intent { context: None, record, adds: None };
+        let intent = Intent::new(None, record);
         let (_, synced) = store.coordinate(key(name), intent, None, 1000, Actor(5));
         synced.blocking_recv().unwrap().unwrap();
     };
