@@ -77,7 +77,7 @@ fn put(local: Option<Object>, context: Option<Clock>, by: u64, clock: &mut Hybri
         now_ms: 1_700_000_000_000,
         fresh_actor: Actor(by),
     };
-    Object::coordinate(local, &Intent { context, record, adds: None }, minter).unwrap().object
+    Object::coordinate(local, &Intent::new(context, record), minter).unwrap().object
 }
 
 #[divan::bench(args = [16, 64, 1024])]

@@ -14,7 +14,7 @@ use kvd::dynamo::history::Parts;
 use kvd::dynamo::key::Key;
 use kvd::dynamo::layout::Layout;
 use kvd::dynamo::node::{ClusterId, KeyspaceId};
-use kvd::dynamo::object::Object;
+use kvd::dynamo::object::{Object, Scope};
 use kvd::storage::record;
 use proptest::prelude::*;
 use prost::Message;
@@ -22,7 +22,7 @@ use proto::tls::Facts;
 use proto::v1;
 
 /// Samples that are whole: those of `kvd/tests/formats`.
-const SAMPLES: [&[u8]; 10] = [
+const SAMPLES: [&[u8]; 11] = [
     include_bytes!("formats/object-v1.bin"),
     include_bytes!("formats/object-v2.bin"),
     include_bytes!("formats/object-v3.bin"),
@@ -33,6 +33,7 @@ const SAMPLES: [&[u8]; 10] = [
     include_bytes!("formats/layout-v2.bin"),
     include_bytes!("formats/layout-v3.bin"),
     include_bytes!("formats/layout-v4.bin"),
+    include_bytes!("formats/object-v5.bin"),
 ];
 
 /// Noise, or a sample with some bytes changed, cut off, or put twice.
@@ -70,9 +71,10 @@ fn every_decoder(bytes: &[u8]) {
     if let Ok(object) = Object::decode(shared.clone()) {
         // What was taken can be written, and shown or refused.
         assert_eq!(Object::decode(object.encode().into()), Ok(object.clone()));
-        for (_, record) in object.live(0) {
-            let _ = record.value.as_ref().map(value::restore);
+        for visible in object.visible(0, |_| 0) {
+            let _ = visible.record.value.as_ref().map(value::restore);
         }
+        let _ = (object.context(Scope::VisibleAt(0)), object.retirement_digest());
     }
     let _ = record::decode(&record::stored_key(&key), shared.clone());
     let _ = record::parse_key(bytes);

@@ -7,12 +7,14 @@
 
 use bytes::Bytes;
 use kvd::cluster::request::value;
-use kvd::dynamo::clock::Counter;
+use kvd::dynamo::clock::{Counter, HybridClock};
 use kvd::dynamo::context::Sealer;
 use kvd::dynamo::key::Key;
 use kvd::dynamo::layout::{Change, Conflicts, Keyspace, Layout, Member, Mode};
 use kvd::dynamo::node::{ClusterId, Incarnation, KeyspaceId, RequestId, Uid};
-use kvd::dynamo::object::{Mine, Object, Rank, Record};
+use kvd::dynamo::object::{
+    Action, Additions, Intent, Mine, Minter, Object, Rank, Record, Scope, Seen,
+};
 use kvd::dynamo::register::{Ballot, Register, change};
 use kvd::dynamo::value::{Codec, Value};
 use kvd::dynamo::version::{Actor, Clock, Dot};
@@ -146,6 +148,52 @@ fn record_format_3() {
     let lies = record::Place { segment: 2, offset: 4096, length: whole.len() as u32 };
     assert_eq!(record::placed(&place, &sample).map(|it| it.place), Some(lies));
     assert_eq!(record::derive(&place, &sample), record::derive(&place, &whole));
+}
+
+/// A counter that has adopted a value and been touched, partly reset and marked for retirement.
+fn counter() -> Object {
+    let (mut clock, mut additions) = (HybridClock::resume(Counter(0)), Additions::default());
+    let number = Some(Value::Plain("-300".into()));
+    let mut object =
+        Object::from_parts(Clock::of_dots([dot(20, 1)]), [(dot(20, 1), record(number, 1, 2))]);
+    let mut first_add = Seen::default();
+    for step in 1..=15_u64 {
+        let (action, context) = match step {
+            14 => (Action::Touch, Seen::default()),
+            15 => (Action::Write, Seen { clock: Clock::new(), ..first_add.clone() }),
+            _ => (Action::Add(step as i64 * 100), Seen::default()),
+        };
+        let record = Record { ends_ms: Some(9000), ..record(None, step.into(), 0) };
+        let intent =
+            Intent { action, context: Some(context), record, uses_metadata: true, read: None };
+        let (incarnation, fresh_actor) = (Incarnation(step.into()), Actor(step));
+        let minter = Minter { incarnation, clock: &mut clock, now_ms: 1 + step, fresh_actor };
+        let done = match action {
+            Action::Add(by) => additions.coordinate(Some(object), (&intent, by), |_| 0, minter),
+            _ => Object::coordinate(Some(object), &intent, minter),
+        };
+        object = done.unwrap().object.with_mine(None);
+        if step == 1 {
+            first_add = object.context(Scope::Everything);
+        }
+    }
+    assert!(object.mark_for_retirement());
+    object
+}
+
+#[test]
+fn object_version_5() {
+    let object = counter();
+    let decoded = Object::decode(sample("object-v5.bin", &object.encode())).unwrap();
+    assert_eq!((decoded.sum(8999), decoded.has_value(9000)), (Ok(8700), false));
+    assert_eq!(decoded, object);
+}
+
+#[test]
+fn context_version_2() {
+    let (sealer, seen) = (Sealer::new(ClusterId(1), [7; 16]), counter().context(Scope::Everything));
+    let sample = sample("context-v2.bin", &sealer.seal_seen(&key(), &seen));
+    assert_eq!(sealer.open_seen(&key(), &sample), Ok(seen));
 }
 
 #[test]

@@ -99,7 +99,7 @@ fn overwrite(store: &Store, name: &str, text: String, request: u128) {
     let seen = store.read(&key(name)).unwrap().unwrap().clock().clone();
     let record =
         Record { value, request: RequestId(request), checksum: 0, rank: None, ends_ms: None };
-    let intent = Intent { context: Some(seen), record, adds: None };
+    let intent = Intent::new(Some(seen), record);
     let (_, synced) = store.coordinate(key(name), intent, None, 1000, Actor(request as u64));
     synced.blocking_recv().unwrap().unwrap();
 }

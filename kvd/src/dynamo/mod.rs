@@ -21,7 +21,7 @@
 //! | `version` | dots and version vectors |
 //! | `small` | maps and sets of few entries |
 //! | `value` | a value as it is kept: as it was sent, or compressed |
-//! | `object` | one key's siblings: put, delete, merge |
+//! | `object` | one key's siblings and counter: put, delete, add, touch, merge |
 //! | `context` | the opaque token a client carries from a get to a put |
 //! | `quorum` | N, R and W of one request |
 //! | `route` | who coordinates a write, whom a read asks |

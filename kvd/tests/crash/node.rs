@@ -61,7 +61,7 @@ impl Node {
             ends_ms: None,
         };
         let context = store.read(&key).ok().flatten().map(|copy| copy.clock().clone());
-        let intent = Intent { context: Some(context.unwrap_or_default()), record, adds: None };
+        let intent = Intent::new(Some(context.unwrap_or_default()), record);
         let actor = Actor(self.requests as u64);
         let (_prepared, synced) = store.coordinate(key.clone(), intent, None, 1_000, actor);
         (key, value, synced)

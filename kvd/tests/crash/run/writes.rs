@@ -102,7 +102,7 @@ impl Run {
             _ => Some(seen),
         };
         let record = self.record(key, delete);
-        Intent { context, record, adds: None }
+        Intent::new(context, record)
     }
 
     fn record(&mut self, key: &Key, delete: bool) -> Record {
@@ -125,8 +125,7 @@ impl Run {
         }
         let context = local.as_ref().map(|copy| copy.clock().clone()).unwrap_or_default();
         let delete = self.rng.one_in(8);
-        let intent =
-            Intent { context: Some(context), record: self.record(key, delete), adds: None };
+        let intent = Intent::new(Some(context), self.record(key, delete));
         let fresh_actor = Actor(self.rng.bits());
         let clock = &mut self.peer.clock;
         let minter =
