@@ -37,7 +37,7 @@ impl Store {
 }
 
 pub(super) fn note(store: &Inner, key: &Key, copy: &Object) {
-    if !copy.needs_retirement() {
+    if !copy.needs_retirement() || key.keyspace().is_linearizable() {
         return;
     }
     let mut candidates = lock(&store.retirable);

@@ -8,7 +8,7 @@ use crate::dynamo::key::Key;
 use crate::dynamo::merkle::Digest;
 use crate::dynamo::object::Object;
 use crate::storage::{Store, StoreError};
-use proto::v1::ReapSay;
+use proto::v1::{Level, ReapSay};
 
 /// This node's response about the retirement with this digest, given that it keeps no hint for the key.
 pub(super) fn say(
@@ -33,6 +33,7 @@ impl Walk<'_> {
         }
         self.all_there()?;
         self.ripening.begin_walk();
+        let mut retired = 0_u64;
         for keys in self.node.store.take_retirement_candidates().chunks(BATCH_MAX) {
             let mut marked = Vec::new();
             for key in keys {
@@ -43,10 +44,15 @@ impl Walk<'_> {
             }
             for Candidate { key, digest, .. } in self.ripe(marked).await {
                 self.ripening.forget(&key);
-                self.advance(&key, Some(digest)).await;
+                let copy = self.advance(&key, Some(digest)).await;
+                retired += u64::from(copy.is_some_and(|copy| copy.retirement_digest().is_none()));
             }
         }
         self.ripening.end_walk();
+        if retired > 0 {
+            let keys = if retired == 1 { "key" } else { "keys" };
+            self.node.events.add(Level::Ok, format!("retired old actors of {retired} {keys}"));
+        }
         Ok(())
     }
 
