@@ -111,6 +111,26 @@ fn object_version_4() {
     assert_eq!((retried.done, retried.effect), (added.done, change::Effect::None));
 }
 
+/// A register whose history names the add that started its TTL.
+#[test]
+fn object_version_4_with_a_ttl_origin() {
+    let add = |there: &Register, time: u64| {
+        let what = change::What::More { by: 7, ends_ms: Some(change::end_after(500)) };
+        let (attempt, condition) = (change::Attempt::First, change::Condition::None);
+        let add = change::Change { request: RequestId(time.into()), attempt, condition, what };
+        let proposer = change::Proposer {
+            ballot: Ballot { time: Counter::at_ms(time).0, tag: 5 },
+            keeps_history: true,
+            keeps_ttl_origin: true,
+            ..Default::default()
+        };
+        add.apply_after(&proposer, there, |_| 1).register
+    };
+    let written = add(&add(&Register::default(), 9), 11).object().encode();
+    let stored = Register::of(Object::decode(sample("object-v4-ttl.bin", &written)).unwrap());
+    assert_eq!(stored.lease().map(|it| (it.origin, it.expires_at_ms())), Some((dot(5, 9), 509)));
+}
+
 #[test]
 fn record_format_1() {
     let place = record::stored_key(&key());

@@ -309,7 +309,7 @@ fn a_rejected_request_stores_nothing() {
         ("POST", "locks", None, &format!("{put}{}", " ".repeat(16 << 20)), 413),
         ("POST", "locks", Some(("if-none-match", "*")), put, 400),
         ("POST", "locks/k?add=1", Some(("if-match", &etag[..])), "", 400),
-        ("POST", "locks/k?add=1", Some(("kvd-ttl", "1h")), "", 400),
+        ("POST", "locks/k?add=1", Some(("kvd-ttl", "soon")), "", 400),
         ("POST", "locks/k?add=1", None, "5", 400),
         ("PUT", "locks/k", Some(("content-range", "bytes 0-0/9")), "2", 400),
         ("PUT", "locks/k", Some(("kvd-tll", "1h")), "2", 400),

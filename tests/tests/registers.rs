@@ -463,6 +463,85 @@ fn a_lock_is_free_again_after_its_time_and_not_before() {
     assert_eq!(failed.status.code(), Some(4), "it has changed since: {}", text(&failed.stderr));
 }
 
+/// Adds 1 over HTTP. Returns the sum, or `None` if the request failed.
+fn increment(cluster: &Cluster, via: usize, path: &str, headers: &[(&str, &str)]) -> Option<i64> {
+    let path = format!("/v1/kv/{path}?add=1");
+    let answer = ask(&cluster.nodes[via].address, ("POST", &path), headers, b"");
+    (answer.status == 200).then(|| text(&answer.body).parse().unwrap())
+}
+
+fn expiry(cluster: &Cluster, via: usize, path: &str) -> String {
+    let answer = ask(&cluster.nodes[via].address, ("GET", &format!("/v1/kv/{path}")), &[], b"");
+    answer.header("kvd-expires-at-ms").to_owned()
+}
+
+#[test]
+fn only_the_add_that_creates_a_counter_sets_its_expiry() {
+    let cluster = start(3);
+    ok(cluster.kvctl(&["-k", "locks", "incr", "added", "--ttl", "1h"]));
+    ok(cluster.kvctl(&["-k", "locks", "put", "put", "1", "--ttl", "1h"]));
+    ok(cluster.kvctl(&["-k", "locks", "incr", "permanent"]));
+    for path in ["locks/added", "locks/put", "locks/permanent"] {
+        let before = expiry(&cluster, 0, path);
+        assert_eq!(before.is_empty(), path == "locks/permanent");
+        for (via, headers) in
+            [&[][..], &[("kvd-ttl", "1ms")], &[("kvd-ttl", "0")]].iter().enumerate()
+        {
+            assert_eq!(increment(&cluster, via, path, headers), Some(via as i64 + 2));
+            assert_eq!(expiry(&cluster, via, path), before, "{path}");
+        }
+    }
+    ok(cluster.kvctl(&["keyspaces", "create", "short", "--mode=linearizable", "--ttl-max=1h"]));
+    for ttl in ["2h", "0"] {
+        let refused = run(cluster.kvctl(&["-k", "short", "incr", "n", "--ttl", ttl]));
+        assert_eq!(refused.status.code(), Some(2), "{}", text(&refused.stderr));
+    }
+}
+
+#[test]
+fn a_busy_counter_expires_but_never_early_whatever_the_clocks_say() {
+    const TTL: Duration = Duration::from_secs(2);
+    let mut cluster = start(3);
+    ok(cluster.kvctl(&["keyspaces", "create", "limits", "--mode=linearizable", "--ttl=2s"]));
+    let Some(shim) = Shim::build(cluster.dir()) else { return };
+    for (node, days) in cluster.nodes.iter_mut().zip([0, 10, -10]) {
+        assert!(node.stop().success());
+        node.env = shim.clock_ahead(days);
+        node.start();
+    }
+    all_up(&cluster);
+    // The key's first replica dies in one of the rounds.
+    for victim in 0..3 {
+        let (via, sent) = ((victim + 1) % 3, Instant::now());
+        ok(cluster.kvctl_via(via, &["-k", "limits", "put", "n", "1000", "--ttl", "2s"]));
+        cluster.nodes[victim].kill();
+        let mut last = 1000;
+        eventually("the next window", || {
+            let sum = increment(&cluster, via, "limits/n", &[])?;
+            (std::mem::replace(&mut last, sum) >= sum).then_some(())
+        });
+        assert!(last < 1000 && sent.elapsed() >= TTL, "{last} after {:?}", sent.elapsed());
+        cluster.nodes[victim].start();
+        all_up(&cluster);
+    }
+}
+
+#[test]
+fn the_first_add_after_the_deadline_starts_a_new_window() {
+    let cluster = Cluster::start(1);
+    ok(cluster.kvctl(&[&CREATE[..], &["--n", "1"]].concat()));
+    let first = [("kvd-ttl", "20ms"), ("kvd-request-id", "00000000000000010000000000000001")];
+    assert_eq!(increment(&cluster, 0, "locks/n", &first), Some(1));
+    for ttl in ["20ms"; 10].into_iter().chain(["1h"]) {
+        // The deadline itself is under test, and it is shorter than the expiry task's interval.
+        std::thread::sleep(Duration::from_millis(20));
+        assert_eq!(increment(&cluster, 0, "locks/n", &[("kvd-ttl", ttl)]), Some(1));
+    }
+    assert_eq!(increment(&cluster, 0, "locks/n", &[]), Some(2));
+    assert_eq!(increment(&cluster, 0, "locks/n", &first), Some(1), "a retry from an old window");
+    assert_eq!(increment(&cluster, 0, "locks/n", &[]), Some(3));
+}
+
 #[test]
 fn http_has_conditions_and_sums_and_says_what_is_there_instead() {
     let cluster = start(3);

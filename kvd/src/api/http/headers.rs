@@ -75,7 +75,7 @@ pub(super) struct Options {
 impl Options {
     /// Parses the options, and rejects those that the operation does not support.
     pub(super) fn of(headers: &HeaderMap, operation: Operation) -> Result<Self, Failure> {
-        use Operation::{Batch, Delete, Get, List, Put, Touch};
+        use Operation::{Add, Batch, Delete, Get, List, Put, Touch};
         let is_unknown = |name: &&HeaderName| {
             name.as_str().strip_prefix("kvd-").is_some_and(|option| !KNOWN.contains(&option))
         };
@@ -96,7 +96,7 @@ impl Options {
         let has_context = options.context.as_ref().is_some_and(|context| !context.is_empty());
         let is_write = !matches!(operation, Get | List);
         let takes_condition = matches!(operation, Get | Put | Delete);
-        let takes_ttl = matches!(operation, Put | Touch | Batch);
+        let takes_ttl = matches!(operation, Put | Add | Touch | Batch);
         let conditions = "conditions apply to GET, HEAD, PUT and DELETE of a single key";
         let unsupported = [
             (
@@ -109,7 +109,7 @@ impl Options {
             (
                 "Kvd-Ttl",
                 options.ttl_ms.is_some() && !takes_ttl,
-                "it applies to PUT, PATCH and batches",
+                "it applies to PUT, PATCH, increments and batches",
             ),
             (
                 "Content-Range",

@@ -1,5 +1,5 @@
-//! Values of linearizable keyspaces whose time is over go by a decision, as they came: whoever reads or takes a
-//! key before that finds them. So no clock says who holds a lock, only how long a node has seen it unchanged.
+//! Expiry in linearizable keyspaces. An expired value is deleted by consensus and stays visible until then,
+//! so no wall clock decides who holds a lock. The delete is conditional on the lease that ran out.
 
 use super::tree::Tree;
 use crate::clock;
@@ -7,7 +7,6 @@ use crate::cluster::node::Node;
 use crate::cluster::request::register;
 use crate::dynamo::layout::Keyspace;
 use crate::dynamo::preference;
-use crate::dynamo::register::Register;
 use crate::dynamo::register::change::end_after;
 use crate::storage::Store;
 use futures_util::stream::{self, StreamExt};
@@ -60,7 +59,7 @@ async fn end_expired(node: &Arc<Node>) {
             let parties = preference::parties(&cluster.history, key.keyspace(), key.token(), None);
             let homes = parties.map(|parties| parties.homes).unwrap_or_default();
             let Some(place) = homes.iter().position(|uid| *uid == node.uid) else {
-                node.leases.forget(&key, lease);
+                node.leases.forget(&key, lease.origin);
                 continue;
             };
             if now >= lease.ends + ONE_AFTER_THE_OTHER * place as u32 {
@@ -70,8 +69,8 @@ async fn end_expired(node: &Arc<Node>) {
         let ending: Vec<_> = due
             .into_iter()
             .map(|(key, lease)| async move {
-                match register::end(node, &key, lease.name, clock::now() + TIMEOUT).await {
-                    Ok(()) => node.leases.forget(&key, lease),
+                match register::end(node, &key, lease.origin, clock::now() + TIMEOUT).await {
+                    Ok(()) => node.leases.forget(&key, lease.origin),
                     Err(why) => {
                         tracing::debug!(why = why.what, "a value whose time is over stays")
                     }
@@ -98,10 +97,8 @@ async fn find(node: &Arc<Node>, tree: &Tree) {
         let Some((last, _)) = page.last() else { return };
         after = Some(last.clone());
         for ((_, key), copy) in page {
-            if key.keyspace().is_linearizable()
-                && let Some(copy) = copy
-            {
-                node.leases.note(&key, &Register::of(copy));
+            if let Some(copy) = copy {
+                node.leases.note_copy(&key, &copy);
             }
         }
     }

@@ -1,63 +1,118 @@
-//! Values of linearizable keyspaces that are there for so long: since when this node has seen them unchanged, on a
-//! clock that does not step.
+//! Deadlines of the values with a TTL in linearizable keyspaces. A node measures each lease on its
+//! monotonic clock from the moment it first saw the lease, so a deadline can be late but never early.
 
 use crate::clock;
 use crate::dynamo::key::Key;
-use crate::dynamo::register::Register;
-use crate::dynamo::register::change::ttl_of;
+use crate::dynamo::object::Object;
+use crate::dynamo::register::{Ballot, Lease, Register};
 use crate::dynamo::version::Dot;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// So many are remembered, at most. The rest are found on the disk, later.
+/// Maximum number of tracked leases. The others are found later by a scan of the expiry index.
 const LEASES_MAX: usize = 100_000;
 
-/// One such value.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Lease {
-    /// The write that put it there.
-    pub name: Dot,
-    /// When its time is over.
+/// The local deadline of a lease.
+#[derive(Clone, Copy, Debug)]
+pub struct Deadline {
+    /// See [`Lease::origin`].
+    pub origin: Dot,
+    /// When the lease runs out.
     pub ends: Instant,
+    /// The ballot of the newest state that had this lease.
+    ballot: Ballot,
 }
 
-/// A node's.
+/// The leases that a node tracks.
 #[derive(Debug, Default)]
-pub struct Leases(Mutex<BTreeMap<Key, Lease>>);
+pub struct Leases(Mutex<BTreeMap<Key, Deadline>>);
 
 impl Leases {
-    /// This is what a key holds now.
-    pub fn note(&self, key: &Key, there: &Register) {
+    /// Records a state of a key that this node received at `seen`.
+    pub fn note(&self, key: &Key, there: &Register, seen: Instant) {
+        let (lease, ballot) = (there.lease(), there.taken());
         let mut leases = self.lock();
-        let (Some(ttl_ms), Some(name)) = (there.value().and_then(ttl_of), there.name()) else {
-            leases.remove(key);
-            return;
-        };
-        let is_known = leases.get(key).is_some_and(|lease| lease.name == name);
-        if !is_known && (leases.len() < LEASES_MAX || leases.contains_key(key)) {
-            let ends = clock::now() + Duration::from_millis(ttl_ms);
-            leases.insert(key.clone(), Lease { name, ends });
+        let has_room = leases.len() < LEASES_MAX;
+        match (leases.get_mut(key), lease) {
+            // A delayed older state must not discard the deadline, which would restart the lease.
+            (Some(known), _) if known.ballot > ballot => {}
+            (Some(known), Some(lease)) if known.origin == lease.origin => known.ballot = ballot,
+            (_, None) => drop(leases.remove(key)),
+            (None, _) if !has_room => {}
+            (_, Some(Lease { origin, ttl_ms })) => {
+                let ends = seen + Duration::from_millis(ttl_ms);
+                leases.insert(key.clone(), Deadline { origin, ends, ballot });
+            }
         }
     }
 
-    /// Those whose time is over.
-    pub fn over(&self) -> Vec<(Key, Lease)> {
+    /// Records a copy from another replica, so that a replica outside the write's majority can take
+    /// over the lease without restarting it.
+    pub fn note_copy(&self, key: &Key, copy: &Object) {
+        if key.keyspace().is_linearizable() {
+            self.note(key, &Register::of(copy.clone()), clock::now());
+        }
+    }
+
+    /// All leases that have run out.
+    pub fn over(&self) -> Vec<(Key, Deadline)> {
         let now = clock::now();
         let leases = self.lock();
-        let over = leases.iter().filter(|(_, lease)| lease.ends <= now);
-        over.map(|(key, lease)| (key.clone(), *lease)).collect()
+        let over = leases.iter().filter(|(_, deadline)| deadline.ends <= now);
+        over.map(|(key, deadline)| (key.clone(), *deadline)).collect()
     }
 
-    /// This one is not there any more.
-    pub fn forget(&self, key: &Key, lease: Lease) {
+    /// The origin of a key's lease, if the lease has run out.
+    pub fn expired_origin(&self, key: &Key) -> Option<Dot> {
+        self.lock().get(key).filter(|it| it.ends <= clock::now()).map(|it| it.origin)
+    }
+
+    /// Stops tracking a lease, unless the key has another one by now.
+    pub fn forget(&self, key: &Key, origin: Dot) {
         let mut leases = self.lock();
-        if leases.get(key) == Some(&lease) {
+        if leases.get(key).is_some_and(|known| known.origin == origin) {
             leases.remove(key);
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Key, Lease>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<Key, Deadline>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::dynamo::node::{KeyspaceId, RequestId};
+    use crate::dynamo::register::change::{Attempt, Change, Condition, Proposer, What, end_after};
+
+    fn add(there: &Register, time: u64, expired: Option<Dot>) -> Register {
+        let what = What::More { by: 1, ends_ms: Some(end_after(1000)) };
+        let (attempt, condition) = (Attempt::First, Condition::None);
+        let change = Change { request: RequestId(time.into()), attempt, condition, what };
+        let proposer = Proposer {
+            ballot: Ballot { time, tag: 1 },
+            keeps_history: true,
+            keeps_ttl_origin: true,
+            expired,
+            ..Proposer::default()
+        };
+        change.apply_after(&proposer, there, |_| 0).register
+    }
+
+    #[test]
+    fn only_a_newer_lease_moves_the_deadline() {
+        let key = Key::new(KeyspaceId::of("locks"), "k".into()).unwrap();
+        let first = add(&Register::default(), 1, None);
+        let second = add(&first, 2, first.name());
+        let (leases, start) = (Leases::default(), clock::now());
+        leases.note(&key, &second, start);
+        for state in [&add(&second, 3, None), &first, &Register::default(), &second] {
+            leases.note(&key, state, start + Duration::from_secs(5));
+            leases.forget(&key, first.name().unwrap());
+            let Deadline { origin, ends, .. } = leases.lock()[&key];
+            assert_eq!((Some(origin), ends), (second.name(), start + Duration::from_secs(1)));
+        }
     }
 }

@@ -109,6 +109,7 @@ pub async fn merge_all(
             .map_err(|error| errors::argument("the object is damaged", error.to_string()));
         match key.and_then(|key| Ok((key, object?))) {
             Ok((key, object)) => {
+                node.leases.note_copy(&key, &object);
                 merged.push((id, key.clone(), object.newest(), ask));
                 objects.push((key, object));
             }

@@ -1,6 +1,7 @@
 //! A replica of a register is asked to promise or take something: this node, or another.
 
 use super::wire_layout;
+use crate::clock;
 use crate::cluster::members::exchange;
 use crate::cluster::node::lane::CallError;
 use crate::cluster::node::wire::{key_from_peer, layout_id};
@@ -147,7 +148,7 @@ async fn here(
         return Ok(Err(Refused(Ballot::default())));
     }
     let taken = match &ask {
-        Ask::Take { register, .. } => Some(register.clone()),
+        Ask::Take { register, .. } => Some((register.clone(), clock::now())),
         Ask::Promise(_) => None,
     };
     let (decided, synced) = node.store.decide(key.clone(), ask);
@@ -156,8 +157,8 @@ async fn here(
     let synced = synced.await.map_err(|_| errors::storage_dropped())?;
     synced.map_err(|error| errors::storage(&error))?;
     check(node, from, key, known).await?;
-    if let (Some(taken), Ok(_)) = (taken, &decided) {
-        node.leases.note(key, &taken);
+    if let (Some((taken, seen)), Ok(_)) = (taken, &decided) {
+        node.leases.note(key, &taken, seen);
     }
     let collected = node.store.collected_through(key);
     Ok(decided.map(|register| Told { register, starts, collected }))

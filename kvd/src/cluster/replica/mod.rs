@@ -287,6 +287,7 @@ pub async fn keep_hint_here(
 
 /// Merges an object into this node's own copy, and waits until it is on disk.
 pub async fn merge_here(node: &Node, key: &Key, object: Object) -> Result<(), Failure> {
+    node.leases.note_copy(key, &object);
     let synced = node.store.merge(key.clone(), object).await;
     synced.map_err(|_| errors::storage_dropped())?.map_err(|error| errors::storage(&error))
 }

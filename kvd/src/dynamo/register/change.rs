@@ -51,6 +51,8 @@ pub enum Condition {
     Present,
     /// The key is at a version that this context covers.
     Unchanged(Clock),
+    /// The value has the lease that this version started.
+    Leased(Dot),
 }
 
 /// An operation on a register.
@@ -108,6 +110,11 @@ pub struct Proposer {
     pub now_ms: u64,
     /// Whether every member can decode a request history.
     pub keeps_history: bool,
+    /// Whether every member can decode the TTL origin in a history. Without it, an add restarts the
+    /// counter's TTL.
+    pub keeps_ttl_origin: bool,
+    /// The origin of a lease on this key that has run out on this node's monotonic clock.
+    pub expired: Option<Dot>,
     /// The newest ballot time of a collected tombstone that may have belonged to this key.
     pub collected: u64,
     /// Set if an earlier round proposed this write, which may then have been decided.
@@ -149,7 +156,7 @@ pub struct Applied {
 const TTL_OFFSET: u64 = 1 << 62;
 
 /// The TTL of a register's value, in milliseconds.
-pub fn ttl_of(record: &Record) -> Option<u64> {
+pub(super) fn ttl_of(record: &Record) -> Option<u64> {
     record.ends_ms.and_then(|ends_ms| ends_ms.checked_sub(TTL_OFFSET))
 }
 
@@ -217,7 +224,10 @@ impl Change {
         if !is_expiry && let Some(done) = self.result_if_unrecorded(proposer, there, &history) {
             return unchanged(done);
         }
-        let (verdict, record) = self.evaluate(there, checksum);
+        // An add does not wait for the expiry task. Otherwise it would count toward a window that is over.
+        let is_expired = there.lease().is_some_and(|lease| Some(lease.origin) == proposer.expired);
+        let counter = there.value().filter(|_| !is_expired);
+        let (verdict, record) = self.evaluate(there, counter, checksum);
         let entry =
             Entry { request: self.request, fingerprint: self.fingerprint(verdict), verdict };
         history.record(entry);
@@ -226,6 +236,10 @@ impl Change {
         }
         match record {
             Some(record) => {
+                let keeps_lease = matches!(self.what, What::More { .. })
+                    && !is_expired
+                    && (proposer.keeps_ttl_origin || history.ttl_origin.is_some());
+                history.ttl_origin = there.lease().filter(|_| keeps_lease).map(|it| it.origin);
                 let history = keeps_history.then_some(&history);
                 let register = there.written(record, history, proposer.ballot, proposer.now_ms);
                 Applied { done: self.result(verdict, &register), register, effect: Effect::Value }
@@ -279,10 +293,12 @@ impl Change {
         may_be_forgotten.then_some(Done::Forgotten)
     }
 
-    /// The verdict on a new request, and the record that it writes.
+    /// The verdict on a new request, and the record that it writes. `counter` is the value that an add
+    /// starts from.
     fn evaluate(
         &self,
         there: &Register,
+        counter: Option<&Record>,
         checksum: impl Fn(&[u8]) -> u32,
     ) -> (Verdict, Option<Record>) {
         if !self.condition.holds(there) {
@@ -296,7 +312,8 @@ impl Change {
             }
             What::Same | What::This(_) | What::Expire(_) => (Verdict::NothingToDelete, None),
             What::More { by, ends_ms } => {
-                let Some(sum) = number(there).and_then(|number| number.checked_add(*by)) else {
+                let number = counter.map_or(Some(0), object::number);
+                let Some(sum) = number.and_then(|number| number.checked_add(*by)) else {
                     return (Verdict::NotANumber, None);
                 };
                 let text = Bytes::from(sum.to_string());
@@ -305,7 +322,7 @@ impl Change {
                     checksum: checksum(&text),
                     value: Some(Value::Plain(text)),
                     rank: None,
-                    ends_ms: there.value().map_or(*ends_ms, |counter| counter.ends_ms),
+                    ends_ms: counter.map_or(*ends_ms, |counter| counter.ends_ms),
                 };
                 (Verdict::Added { sum }, Some(record))
             }
@@ -341,6 +358,7 @@ impl Change {
                 Condition::Absent => bytes.push(0),
                 Condition::Present => bytes.push(1),
                 Condition::Unchanged(seen) => encoding::put_clock(&mut bytes, seen),
+                Condition::Leased(_) => bytes.push(2),
             }
         }
         crc32fast::hash(&bytes)
@@ -357,6 +375,7 @@ impl Condition {
                 Some(name) => seen.covers(name),
                 None => seen.is_empty() || seen.covers(UNWRITTEN),
             },
+            Self::Leased(origin) => there.lease().is_some_and(|lease| lease.origin == *origin),
         }
     }
 }

@@ -4,14 +4,22 @@
 //! applied writes, refusals, and requests that were decided by a retry. The last kind matters most,
 //! because an earlier attempt of such a request may still be in flight.
 //!
+//! The history also names the write that started the value's TTL, if adds have followed that write.
+//!
 //! ```text
-//! flags u8 (1: an applied write has been evicted)
+//! flags u8 (1: an applied write has been evicted; 2: a TTL origin follows, protocol level 4)
+//! TTL origin: actor u64, counter u64 (flag 2 only)
 //! 3 × list (writes, refusals, retries): count u8, then count × entry, oldest first
 //! entry: request id u128, fingerprint u32, verdict u8, sum i64 (verdict 1 only)
 //! ```
 
+use crate::dynamo::clock::Counter;
 use crate::dynamo::node::RequestId;
+use crate::dynamo::version::{Actor, Dot};
 use bytes::{Buf, BufMut, Bytes};
+
+const HAS_EVICTED_WRITES: u8 = 1;
+const HAS_TTL_ORIGIN: u8 = 2;
 
 /// Maximum number of applied writes in a history.
 pub(super) const WRITES_MAX: usize = 64;
@@ -50,6 +58,8 @@ pub(super) struct Entry {
 /// The request history of one register.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub(super) struct History {
+    /// The version that started the value's TTL, if it is not the current version.
+    pub(super) ttl_origin: Option<Dot>,
     has_evicted_writes: bool,
     writes: Vec<Entry>,
     refusals: Vec<Entry>,
@@ -108,7 +118,12 @@ impl History {
     }
 
     pub(super) fn encode(&self) -> Bytes {
-        let mut out = vec![u8::from(self.has_evicted_writes)];
+        let mut out = vec![if self.has_evicted_writes { HAS_EVICTED_WRITES } else { 0 }];
+        if let Some(origin) = self.ttl_origin {
+            out[0] |= HAS_TTL_ORIGIN;
+            out.put_u64(origin.actor.0);
+            out.put_u64(origin.counter.0);
+        }
         for list in [&self.writes, &self.refusals, &self.retries] {
             out.put_u8(list.len() as u8);
             for entry in list {
@@ -138,13 +153,29 @@ impl History {
         Self::parse(bytes).unwrap_or(Self { has_evicted_writes: true, ..Self::default() })
     }
 
+    /// The TTL origin of an encoded history, without decoding its lists.
+    pub(super) fn decode_ttl_origin(mut bytes: &[u8]) -> Option<Dot> {
+        Self::parse_header(&mut bytes)?.ttl_origin
+    }
+
+    fn parse_header(bytes: &mut &[u8]) -> Option<Self> {
+        let known = HAS_EVICTED_WRITES | HAS_TTL_ORIGIN;
+        let flags = bytes.try_get_u8().ok().filter(|flags| flags & !known == 0)?;
+        let mut ttl_origin = None;
+        if flags & HAS_TTL_ORIGIN != 0 {
+            let actor = Actor(bytes.try_get_u64().ok()?);
+            ttl_origin = Some(Dot { actor, counter: Counter(bytes.try_get_u64().ok()?) });
+        }
+        let has_evicted_writes = flags & HAS_EVICTED_WRITES != 0;
+        Some(Self { ttl_origin, has_evicted_writes, ..Self::default() })
+    }
+
     fn parse(mut bytes: &[u8]) -> Option<Self> {
-        let flags = bytes.try_get_u8().ok().filter(|flags| *flags <= 1)?;
+        let header = Self::parse_header(&mut bytes)?;
         let writes = parse_list(&mut bytes, WRITES_MAX)?;
         let refusals = parse_list(&mut bytes, REFUSALS_MAX)?;
         let retries = parse_list(&mut bytes, RETRIES_MAX)?;
-        let has_evicted_writes = flags == 1;
-        bytes.is_empty().then_some(Self { has_evicted_writes, writes, refusals, retries })
+        bytes.is_empty().then_some(Self { writes, refusals, retries, ..header })
     }
 }
 
@@ -208,9 +239,11 @@ mod tests {
     proptest! {
         #[test]
         fn no_applied_write_is_lost_silently(
-            entries in prop::collection::vec((entry(), any::<bool>()), 0..300)
+            entries in prop::collection::vec((entry(), any::<bool>()), 0..300),
+            origin: Option<(u64, u64)>,
         ) {
-            let mut history = History::default();
+            let dot = |(actor, counter)| Dot { actor: Actor(actor), counter: Counter(counter) };
+            let mut history = History { ttl_origin: origin.map(dot), ..History::default() };
             for (entry, is_retry) in &entries {
                 history.record(*entry);
                 if *is_retry {
@@ -218,6 +251,7 @@ mod tests {
                 }
             }
             prop_assert_eq!(&History::decode(&history.encode()), &history);
+            prop_assert_eq!(History::decode_ttl_origin(&history.encode()), history.ttl_origin);
             for (entry, _) in entries.iter().filter(|(entry, _)| entry.verdict.is_write()) {
                 let is_recorded = history.find(entry.request).next().is_some();
                 prop_assert!(

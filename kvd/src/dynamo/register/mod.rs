@@ -69,6 +69,24 @@ impl Ballot {
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Register(Object);
 
+/// The TTL of a register's value. A put starts a lease, as does an add that creates a counter. Later
+/// adds change the value but keep its lease.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Lease {
+    /// The version that started the lease. It identifies the lease, because versions are unique.
+    pub origin: Dot,
+    /// The duration of the lease.
+    pub ttl_ms: u64,
+}
+
+impl Lease {
+    /// The expiry time that clients see, in Unix milliseconds. It is only informational: replicas
+    /// measure the lease on their monotonic clocks.
+    pub fn expires_at_ms(self) -> u64 {
+        self.origin.counter.ms() + self.ttl_ms
+    }
+}
+
 /// What a replica is asked.
 #[derive(Clone, Debug)]
 pub enum Ask {
@@ -156,6 +174,13 @@ impl Register {
     /// The value, if there is one.
     pub fn value(&self) -> Option<&Record> {
         self.0.siblings().values().next().filter(|record| record.value.is_some())
+    }
+
+    /// The lease of the value, if it has a TTL.
+    pub fn lease(&self) -> Option<Lease> {
+        let ttl_ms = self.value().and_then(change::ttl_of)?;
+        let origin = History::decode_ttl_origin(self.0.history()).or_else(|| self.name())?;
+        Some(Lease { origin, ttl_ms })
     }
 
     /// Whether it has accepted nothing.

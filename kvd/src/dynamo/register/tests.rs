@@ -94,6 +94,8 @@ struct World {
     replicas: [Replica; REPLICAS],
     clients: Vec<Client>,
     under_way: Vec<Message>,
+    /// The leases in the decided states that clients saw.
+    leases: Vec<Lease>,
 }
 
 fn uid(at: usize) -> Uid {
@@ -115,9 +117,12 @@ fn appended(there: &Register, client: usize, ballot: Ballot) -> Register {
         request: RequestId(client as u128 + 1),
         checksum: 0,
         rank: None,
-        ends_ms: None,
+        ends_ms: Some(change::end_after(1)),
     };
-    there.written(record, None, ballot, 0)
+    // Like an add, it keeps the lease that the first write started.
+    let mut history = History::default();
+    history.ttl_origin = there.lease().map(|lease| lease.origin);
+    there.written(record, Some(&history), ballot, 0)
 }
 
 impl World {
@@ -129,6 +134,7 @@ impl World {
             replicas: Default::default(),
             clients: Vec::new(),
             under_way: Vec::new(),
+            leases: Vec::new(),
         }
     }
 
@@ -273,6 +279,7 @@ impl World {
             }
             (Stand::Met, Some(proposed)) => {
                 client.ended = Some((step, list(&proposed)));
+                self.leases.extend(proposed.lease());
                 client.next = Some((Ballot { time: client.ballot.time, tag: u64::MAX }, proposed));
             }
             (Stand::Met, None) => {
@@ -282,6 +289,7 @@ impl World {
                 }
                 if client.reads && (is_decided || bug == Bug::ReadWithoutWriting) {
                     client.ended = Some((step, list(&there)));
+                    self.leases.extend(there.lease());
                     return;
                 }
                 let mine = at as u8;
@@ -376,6 +384,9 @@ impl World {
 
     /// All that was told is one list that only grew, in the order in which clients came.
     fn check(&self) -> Result<(), String> {
+        if self.leases.windows(2).any(|pair| pair[0] != pair[1]) {
+            return Err(format!("the lease changed: {:?}", self.leases));
+        }
         let ended = self.clients.iter().enumerate();
         let mut ended: Vec<_> = ended
             .filter_map(|(at, it)| Some((at, it.began, it.reads, it.ended.clone()?)))

@@ -179,6 +179,8 @@ impl Attempt<'_> {
             ballot: self.ballot,
             now_ms: clock::now_ms(),
             keeps_history: self.node.has_feature(Feature::RequestHistory),
+            keeps_ttl_origin: self.node.has_feature(Feature::CounterTtl),
+            expired: there.lease().and_then(|_| self.node.leases.expired_origin(self.key)),
             collected: self.collected,
             sent: *sent,
         };

@@ -19,8 +19,8 @@ use crate::dynamo::key::Key;
 use crate::dynamo::node::{RequestId, Uid};
 use crate::dynamo::object::Record;
 use crate::dynamo::preference::{self, Parties};
-use crate::dynamo::register::change::{Attempt, Change, Condition, Done, What, ttl_of};
-use crate::dynamo::register::{Ballot, Register};
+use crate::dynamo::register::change::{Attempt, Change, Condition, Done, What};
+use crate::dynamo::register::{Ballot, Lease, Register};
 use crate::dynamo::value::Value;
 use crate::dynamo::version::{Clock, Dot};
 use crate::errors::{self, Failure};
@@ -217,7 +217,7 @@ pub(super) fn sibling(cluster: &Cluster, key: &Key, register: &Register) -> Opti
         written_at_ms,
         checksum: record.checksum,
         context: seal(cluster, key, &register.context()),
-        expires_at_ms: ttl_of(record).map_or(0, |ttl_ms| written_at_ms + ttl_ms),
+        expires_at_ms: register.lease().map_or(0, Lease::expires_at_ms),
         size: record.value.as_ref().map_or(0, Value::length) as u64,
         revision: name.counter.0,
         is_counter: false,
@@ -375,16 +375,16 @@ pub async fn level(node: &Arc<Node>, key: &Key, until: Instant) -> Result<(), Fa
     decide(node, &mut turn, key, Change::read(), Wanted::All, (started, until)).await.map(drop)
 }
 
-/// Takes away a value whose time is over, if it is still the one that this write put there.
+/// Deletes an expired value, if it still has the lease that the version `origin` started.
 ///
 /// # Errors
 /// Why nobody knows whether it is gone.
-pub async fn end(node: &Arc<Node>, key: &Key, name: Dot, until: Instant) -> Result<(), Failure> {
+pub async fn end(node: &Arc<Node>, key: &Key, origin: Dot, until: Instant) -> Result<(), Failure> {
     let started = clock::now();
     let request = RequestId(clock::random_u128());
     let checksum = value_checksum(key.bytes(), None);
     let nothing = Record { value: None, request, checksum, rank: None, ends_ms: None };
-    let condition = Condition::Unchanged(Clock::of_dots([name]));
+    let condition = Condition::Leased(origin);
     let change =
         Change { request, attempt: Attempt::First, condition, what: What::Expire(nothing) };
     let mut turn = turn(node, key, until).await?;

@@ -172,7 +172,10 @@ impl Write {
                 (it.retry, condition(it.only_if, &it.context)?, What::This(record))
             }
             Self::Add(it) => {
-                (it.retry, Condition::None, What::More { by: it.by, ends_ms: ends_ms(None)? })
+                if it.ttl_ms.is_some() {
+                    node.require_feature(Feature::CounterTtl)?;
+                }
+                (it.retry, Condition::None, What::More { by: it.by, ends_ms: ends_ms(it.ttl_ms)? })
             }
         };
         let attempt = if is_retry { Attempt::Retry } else { Attempt::First };

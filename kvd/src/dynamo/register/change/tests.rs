@@ -1,8 +1,10 @@
-//! Deduplication, with and without a request history.
+//! Deduplication, with and without a request history, and the leases of counters.
 
 use super::super::history::{REFUSALS_MAX, WRITES_MAX};
 use super::*;
 use crate::dynamo::object::Object;
+use crate::dynamo::register::Lease;
+use proptest::prelude::*;
 
 /// A register and the proposer that changes it.
 #[derive(Clone)]
@@ -172,4 +174,95 @@ fn a_second_round_is_unknown_only_if_the_first_may_have_been_forgotten() {
             }
         }
     }
+}
+
+fn add_with_ttl(request: RequestId, ttl_ms: u64) -> Change {
+    Change { what: What::More { by: 1, ends_ms: Some(end_after(ttl_ms)) }, ..add(request) }
+}
+
+fn put_with_ttl(request: RequestId, ttl_ms: u64) -> Change {
+    let mut put = write(request, Some("100"), Condition::None);
+    if let What::This(record) = &mut put.what {
+        record.ends_ms = Some(end_after(ttl_ms));
+    }
+    put
+}
+
+fn expire(request: RequestId, origin: Dot) -> Change {
+    let tombstone = Record { value: None, request, checksum: 0, rank: None, ends_ms: None };
+    Change { what: What::Expire(tombstone), condition: Condition::Leased(origin), ..add(request) }
+}
+
+#[test]
+fn an_add_restarts_the_ttl_only_below_level_4() {
+    let mut key = Key::new(true);
+    let expiry_after_add = |key: &mut Key, now_ms| {
+        key.proposer.now_ms = now_ms;
+        key.apply(&add_with_ttl(id(1, now_ms), 1000));
+        key.register.lease().unwrap().expires_at_ms()
+    };
+    assert_eq!([10, 20].map(|now_ms| expiry_after_add(&mut key, now_ms)), [1010, 1020]);
+    assert!(key.register.object().history()[0] <= 1, "level 3 cannot decode other flags");
+    key.proposer.keeps_ttl_origin = true;
+    assert_eq!([30, 40].map(|now_ms| expiry_after_add(&mut key, now_ms)), [1020, 1020]);
+}
+
+/// A random sequence of operations, compared with a model that numbers the leases. Expiry
+/// proposals and proposers' deadlines name any lease that ever existed, as delayed ones do, and the
+/// wall clock jumps in both directions.
+#[test]
+fn a_lease_outlasts_adds_and_expires_only_its_own_window() {
+    let step = (0..8_u8, 0..3_usize, 1..5_u64, 0..1_000_000_u64);
+    proptest!(|(steps in prop::collection::vec(step, 1..60))| {
+        let mut key = Key::new(true);
+        key.proposer.keeps_ttl_origin = true;
+        let (mut leases, mut adds) = (Vec::<Lease>::new(), Vec::new());
+        // The sum, and the index of its lease.
+        let mut model: Option<(i64, Option<usize>)> = None;
+        for (client, (operation, age, ttl_ms, now_ms)) in (1..).zip(steps) {
+            let (request, named) = (id(client, 1), leases.len().checked_sub(1 + age));
+            let is_named = named.is_some() && model.is_some_and(|(_, lease)| lease == named);
+            let origin = named.map(|at| leases[at].origin);
+            (key.proposer.now_ms, key.proposer.expired) = (now_ms, None);
+            match operation {
+                0..=3 => {
+                    if operation == 0 {
+                        key.proposer.expired = origin;
+                        model = model.filter(|_| !is_named);
+                    }
+                    let has_ttl = operation != 1;
+                    let change = if has_ttl { add_with_ttl(request, ttl_ms) } else { add(request) };
+                    let (sum, _) = model.get_or_insert((0, has_ttl.then_some(leases.len())));
+                    *sum += 1;
+                    prop_assert_eq!(key.sum(&change), Ok(*sum));
+                    adds.push((change, *sum));
+                }
+                4 => {
+                    key.apply(&put_with_ttl(request, ttl_ms));
+                    model = Some((100, Some(leases.len())));
+                }
+                5 => {
+                    key.apply(&expire(request, origin.unwrap_or(UNWRITTEN)));
+                    model = model.filter(|_| !is_named);
+                }
+                6 => {
+                    key.apply(&write(request, None, Condition::None));
+                    model = None;
+                }
+                _ => {
+                    key.proposer.expired = origin;
+                    if let Some((change, sum)) = adds.iter().rev().nth(age) {
+                        prop_assert_eq!(key.sum(&retry(change)), Ok(*sum));
+                    }
+                }
+            }
+            let lease = model.and_then(|(_, lease)| lease);
+            if lease == Some(leases.len()) {
+                leases.push(Lease { origin: key.register.name().unwrap(), ttl_ms });
+            }
+            prop_assert_eq!(key.register.lease(), lease.map(|at| leases[at]));
+            let stored = key.register.value().and_then(object::number);
+            prop_assert_eq!(stored, model.map(|(sum, _)| sum));
+        }
+    });
 }
