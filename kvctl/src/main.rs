@@ -8,6 +8,7 @@ mod config;
 mod confirm;
 mod connection;
 mod context;
+mod counter;
 mod error;
 mod exit;
 mod format;

@@ -338,6 +338,79 @@ fn load_honours_or_rejects_the_ttl_of_each_row() {
 }
 
 #[test]
+fn a_restored_counter_keeps_its_sum_and_expiry_and_keeps_counting() {
+    let (cluster, dir) = (Cluster::start(3), tempfile::tempdir().unwrap());
+    let add_everywhere = || {
+        for via in 0..3 {
+            ok(cluster.kvctl_via(via, &["incr", "hits", "--by", "5", "--ttl", "1h"]));
+        }
+    };
+    let expiry = now_ms() + HOUR_MS;
+    add_everywhere();
+    backup(&cluster, dir.path(), &[]);
+    // The incremental backup has to notice increments, which change neither the expiry nor a sibling.
+    add_everywhere();
+    let saved = backup(&cluster, dir.path(), &[]);
+    let restore = format!("backup restore {} -k default --yes", saved.display());
+    let dump = succeeds(&cluster, "dump");
+    assert_eq!(succeeds(&cluster, "incr hits"), "31\n");
+    let shown = json(succeeds(&cluster, "get hits -o json").as_bytes());
+    assert_eq!(shown["siblings"][0]["is_counter"], true);
+
+    let refused = kvctl(&cluster, &format!("{restore} --on-conflict sibling"));
+    exits(&refused, 4);
+    assert_contains(&refused.stdout, "may be a counter");
+    exits(&load(&cluster, "--on-conflict sibling", &dump), 4);
+    succeeds(&cluster, &format!("{restore} --on-conflict skip"));
+    succeeds(&cluster, "resolve hits --pick newest");
+    assert_stored(&cluster, "default", "hits", &[("31", expiry)]);
+
+    succeeds(&cluster, "keyspaces create locks --mode linearizable");
+    for keyspace in ["default", "copy", "locks"] {
+        let add = format!("incr hits -k {keyspace} --ttl 9h");
+        succeeds(&cluster, &format!("{restore} --into {keyspace}"));
+        assert_eq!([(); 2].map(|()| succeeds(&cluster, &add)), ["31\n", "32\n"], "{keyspace}");
+        exits(&load(&cluster, &format!("-k {keyspace}"), &dump), 0);
+        assert_eq!(succeeds(&cluster, &add), "31\n", "{keyspace}");
+        assert_stored(&cluster, keyspace, "hits", &[("31", expiry)]);
+    }
+    succeeds(&cluster, "keyspaces create lww --conflicts newest");
+    succeeds(&cluster, &format!("{restore} --into lww"));
+    assert_stored(&cluster, "lww", "hits", &[("30", expiry)]);
+}
+
+#[test]
+fn the_parts_of_an_older_counter_are_summed_or_refused() {
+    let cluster = Cluster::start(1);
+    let expiry = now_ms() + HOUR_MS;
+    let dump = |parts: &[&str]| -> String {
+        let fields = format!(r#""key":"n","context":"kvc1.AA","expires_at_ms":{expiry}"#);
+        parts.iter().map(|part| format!(r#"{{{fields},"value":"{part}"}}"#)).collect()
+    };
+    let parts = dump(&["3\\n", "3\\n"]);
+    for (keyspace, policy) in [("lww", "--conflicts newest"), ("locks", "--mode linearizable")] {
+        succeeds(&cluster, &format!("keyspaces create {keyspace} --n 1 {policy}"));
+        let refused = load(&cluster, &format!("-k {keyspace}"), &parts);
+        exits(&refused, 4);
+        assert_contains(&refused.stdout, "--sum-integers");
+        let sum = format!("-k {keyspace} --sum-integers");
+        exits(&load(&cluster, &sum, &parts), 0);
+        exits(&load(&cluster, &sum, &dump(&["1", &i64::MAX.to_string()])), 2);
+        assert_stored(&cluster, keyspace, "n", &[("6", expiry)]);
+    }
+
+    exits(&load(&cluster, "-k default", &dump(&["3", "3"])), 0);
+    exits(&kvctl(&cluster, "resolve n --pick newest"), 4);
+    exits(&load(&cluster, "--on-conflict sibling", &dump(&["3", "4"])), 4);
+    exits(&load(&cluster, "--on-conflict skip", &dump(&["3", "4"])), 0);
+    assert_eq!(succeeds(&cluster, "incr n --by 0"), "6\n");
+    exits(&load(&cluster, "--on-conflict skip", &dump(&["6", "4"])), 0);
+    assert_stored(&cluster, "default", "n", &[("6", expiry)]);
+    exits(&load(&cluster, "--on-conflict sibling --plain-integers", &dump(&["4"])), 0);
+    assert_eq!(succeeds(&cluster, "incr n --by 0"), "10\n");
+}
+
+#[test]
 fn siblings_are_rejected_by_a_keyspace_that_holds_one_value_per_key() {
     let cluster = Cluster::start(1);
     let row = |(key, value)| format!(r#"{{"key":"{key}","value":"{value}","context":"kvc1.AA"}}"#);

@@ -99,6 +99,27 @@ fn an_add_stays_that_a_remove_on_the_other_side_did_not_see() {
 }
 
 #[test]
+fn a_member_added_concurrently_is_present_once() {
+    let mut cluster = start(2, &["--n", "2", "--r", "1", "--w", "1"]);
+    cluster.nodes[1].kill();
+    by(&cluster, 0, &["sadd", "s", "both"]);
+    cluster.nodes[0].kill();
+    cluster.nodes[1].start();
+    by(&cluster, 1, &["sadd", "s", "both"]);
+    cluster.nodes[0].start();
+    (0..2).for_each(|via| cluster.wait_until_up(via, &["n1", "n2"]));
+    eventually("both replicas to answer", || {
+        let got = run(cluster.kvctl_via(0, &["-k", "sets", "get", "s/both", "--r", "2"]));
+        (got.status.code() != Some(5)).then(|| assert!(got.status.success(), "{got:?}"))
+    });
+    assert_eq!(by(&cluster, 0, &["smembers", "s"]), "both\n");
+    assert_eq!(by(&cluster, 0, &["siblings", "list", "-o", "name"]), "");
+    assert_eq!(by(&cluster, 0, &["dump"]).lines().count(), 1);
+    by(&cluster, 0, &["srem", "s", "both", "--w", "2"]);
+    (0..2).for_each(|via| assert_eq!(by(&cluster, via, &["smembers", "s"]), ""));
+}
+
+#[test]
 fn sets_are_the_same_where_a_majority_agrees_and_where_members_expire() {
     let cluster = start(3, &["--mode", "linearizable"]);
     by(&cluster, 0, &["sadd", "s", "a", "b"]);

@@ -1,6 +1,6 @@
 //! The grammar of backups.
 
-use super::{OnConflict, WriteQuorum};
+use super::{Integers, OnConflict, WriteQuorum};
 use clap::{Args, Subcommand, ValueEnum};
 use std::path::PathBuf;
 
@@ -54,6 +54,8 @@ Examples:
         /// Shorten an expiry that exceeds the keyspace's --ttl-max instead of rejecting the key
         #[arg(long)]
         cap_ttl: bool,
+        #[command(flatten)]
+        integers: Integers,
         #[command(flatten)]
         quorum: WriteQuorum,
     },

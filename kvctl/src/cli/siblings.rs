@@ -30,6 +30,9 @@ sh, gets the values on its standard input, each beginning on a line of its own, 
 \"$2\" and so on; what it prints is the value, byte for byte. If it fails nothing is put. If somebody
 writes the key meanwhile it is run again with what there is then.
 
+Several integers may be the parts of a counter, so --pick refuses them without --plain-integers.
+To sum them, run `kvctl incr KEY --by 0`.
+
 Examples:
   kvctl resolve cart:7 --pick newest
   kvctl resolve cart:7 --pick sha256:9b1f
@@ -44,6 +47,9 @@ pub(crate) struct Resolve {
     /// A command that makes one value of them
     #[arg(long, value_name = "COMMAND", conflicts_with = "pick")]
     pub exec: Option<OsString>,
+    /// Allow --pick to discard integers, which would lose part of a counter
+    #[arg(long, conflicts_with = "exec")]
+    pub plain_integers: bool,
     /// Print the value and put nothing
     #[arg(long)]
     pub dry_run: bool,

@@ -213,19 +213,22 @@ pub(crate) struct Delete {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Prints the sum. In a linearizable keyspace it is exact, however many add at once and whichever node
-fails. Elsewhere every node takes additions, also on both sides of a broken network: the sum is as far as
-the node knows, and an addition whose outcome was unknown may count twice.
+Prints the sum. In a linearizable keyspace it is exact. In a siblings keyspace it may omit increments
+from unreachable replicas, and a retry after an unknown outcome may count twice.
 
 Examples:
   kvctl -k counters incr visits
-  kvctl -k counters incr stock:7 --by -2")]
+  kvctl -k counters incr stock:7 --by -2
+  kvctl -k counters incr requests:ann --ttl 1m")]
 pub(crate) struct Incr {
     #[command(flatten)]
     pub key: OneKey,
-    /// How much is added, which may be less than nothing
+    /// The increment, which may be negative
     #[arg(long, value_name = "N", default_value_t = 1, allow_negative_numbers = true)]
     pub by: i64,
+    /// Time to live if this creates the counter, such as 1m; 0 means no expiry [default: the keyspace's TTL]
+    #[arg(long, value_name = "TIME", value_parser = parse_ttl)]
+    pub ttl: Option<u64>,
 }
 
 #[derive(Debug, Args)]
@@ -337,7 +340,20 @@ pub(crate) struct Load {
     #[arg(long)]
     pub cap_ttl: bool,
     #[command(flatten)]
+    pub integers: Integers,
+    #[command(flatten)]
     pub quorum: WriteQuorum,
+}
+
+// How `load` and `backup restore` treat integers, which may be the parts of a counter.
+#[derive(Clone, Copy, Debug, Args)]
+pub(crate) struct Integers {
+    /// Store several integer values of a key in the source as one value, their sum
+    #[arg(long)]
+    pub sum_integers: bool,
+    /// Allow storing an integer as a sibling of another one, which would inflate a counter
+    #[arg(long)]
+    pub plain_integers: bool,
 }
 
 /// What `load` does with a key that has values already.

@@ -81,8 +81,8 @@ pub(crate) async fn run(
         Backup::Create { dir, full } => create::run(settings, connection, &dir, full).await,
         Backup::List { dir } => list(settings, &dir),
         Backup::Verify(which) => verify::run(settings, which).await,
-        Backup::Restore { which, into, on_conflict, cap_ttl, quorum } => {
-            let how = How { parallel: restore::PARALLEL, on_conflict, cap_ttl, quorum };
+        Backup::Restore { which, into, on_conflict, cap_ttl, integers, quorum } => {
+            let how = How { parallel: restore::PARALLEL, on_conflict, cap_ttl, integers, quorum };
             restore::run(settings, connection, which, into, how).await
         }
     }

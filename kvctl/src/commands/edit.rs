@@ -7,10 +7,10 @@ use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::key;
 use crate::output::note;
 use crate::time::{now_ms, time_of_day};
 use crate::value::{check_size, is_text};
+use crate::{counter, key};
 use bytes::Bytes;
 use proto::env::filled;
 use proto::v1::Sibling;
@@ -97,11 +97,15 @@ fn shown(siblings: &[Sibling]) -> Vec<u8> {
     if rest.is_empty() {
         return first.value.to_vec();
     }
+    let hint = counter::sum_of_parts(siblings.iter().map(|sibling| &sibling.value[..]))
+        .map(|sum| format!(". If this is a counter, its sum is {sum}"))
+        .unwrap_or_default();
     let mut text = Vec::new();
     for (number, sibling) in siblings.iter().enumerate() {
         let at = time_of_day(sibling.written_at_ms);
-        let line =
-            format!("{MARK}{number}, put at {at}. Make one of all and take these lines out\n");
+        let line = format!(
+            "{MARK}{number}, put at {at}. Make one of all and take these lines out{hint}\n"
+        );
         text.extend_from_slice(line.as_bytes());
         text.extend_from_slice(&sibling.value);
         if !text.ends_with(b"\n") {
@@ -164,6 +168,9 @@ mod tests {
         let lines: Vec<&str> = std::str::from_utf8(&text).unwrap().lines().collect();
         assert!(lines[0].starts_with("<<<<<<< kvctl: value 0, put at 00:00:00Z"), "{lines:?}");
         assert_eq!((lines[1], lines[3], lines.len()), ("one", "two", 4));
+        assert!(!lines[0].contains("counter"));
+        let parts = String::from_utf8(shown(&siblings(&["10", "20"]))).unwrap();
+        assert!(parts.contains("its sum is 30\n10\n"), "{parts}");
         assert_eq!(check(&text).unwrap_err().exit, Exit::Conflict);
         assert!(check(b"one\ntwo\n<<<<<<< another's").is_ok());
     }

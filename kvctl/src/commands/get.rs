@@ -42,6 +42,9 @@ struct SiblingJson {
     written_at: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     expires_at: Option<String>,
+    /// Present if the value is the sum of a counter in a siblings keyspace.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    is_counter: Option<bool>,
     context: String,
 }
 
@@ -269,6 +272,7 @@ fn sibling_json(sibling: &Sibling) -> SiblingJson {
         dot: sibling.dot.map(Dot::of),
         written_at: rfc3339(sibling.written_at_ms),
         expires_at: Some(sibling.expires_at_ms).filter(|at_ms| *at_ms > 0).map(rfc3339),
+        is_counter: sibling.is_counter.then_some(true),
         context: context::to_text(&sibling.context),
     }
 }

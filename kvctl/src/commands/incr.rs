@@ -12,6 +12,9 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+/// The protocol level from which an increment may have a TTL.
+const TTL_LEVEL: u32 = 4;
+
 /// The sum, as scripts read it.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(super) struct Answer {
@@ -33,6 +36,9 @@ pub(crate) async fn run(
     args: Incr,
 ) -> Result<Exit, Failure> {
     let key = key::one(args.key)?;
+    if args.ttl.is_some() {
+        require_ttl_support(connection).await?;
+    }
     let request_id = request_id()?;
     let (doing, was_sent) = (format!("incr {}", key::show(&key)), AtomicBool::new(false));
     let reply = connection
@@ -44,7 +50,7 @@ pub(crate) async fn run(
                 timeout_ms: server_ms(budget),
                 request_id: request_id.clone(),
                 retry: was_sent.swap(true, Ordering::Relaxed),
-                ttl_ms: None,
+                ttl_ms: args.ttl,
             };
             async move { client.kv().add(timed(request, budget)).await }
         })
@@ -64,4 +70,17 @@ pub(crate) async fn run(
     };
     output::print_json(settings, &answer)?;
     Ok(Exit::Ok)
+}
+
+/// Older nodes ignore the TTL field, and would create a counter that never expires.
+async fn require_ttl_support(connection: &Connection) -> Result<(), Failure> {
+    let view = connection.view().await.map_err(|it| it.state("nothing was changed"))?;
+    if view.protocol_level >= TTL_LEVEL {
+        return Ok(());
+    }
+    let what = format!("an increment with a TTL requires protocol level {TTL_LEVEL}");
+    Err(Failure::new(Exit::Refused, "UPGRADE_REQUIRED", what)
+        .why("the cluster has not activated that level")
+        .state("nothing was changed")
+        .advice("kvctl nodes list -o wide"))
 }

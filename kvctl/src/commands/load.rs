@@ -9,7 +9,7 @@ mod table;
 mod target;
 mod together;
 
-use crate::cli::{Load, OnConflict, WriteQuorum};
+use crate::cli::{Integers, Load, OnConflict, WriteQuorum};
 use crate::commands::get::fetch;
 use crate::commands::progress::{Progress, Tally};
 use crate::commands::put::{Writing, current, send, strict};
@@ -20,13 +20,13 @@ use crate::connection::Connection;
 use crate::error::{Explained, Failure};
 use crate::exit::Exit;
 use crate::value::check_size;
-use crate::{key, output, value};
+use crate::{counter, key, output, value};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use proto::v1::replica_answer::Verdict;
 use proto::v1::{GetReply, Keyspace, Mode, OnlyIf, get_outcome, put_outcome};
-use puts::{Put, Todo, Wanted, merge_identical, todo};
+use puts::{Put, Todo, Wanted, merge_empty, merge_identical, sum_integers, todo};
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::{BTreeSet, HashMap, VecDeque};
@@ -131,6 +131,7 @@ pub(crate) async fn run(
         parallel: args.parallel.into(),
         on_conflict: args.on_conflict,
         cap_ttl: args.cap_ttl,
+        integers: args.integers,
         quorum: args.quorum.clone(),
     };
     store(settings, connection, &how, source).await
@@ -143,6 +144,7 @@ pub(super) struct How {
     pub on_conflict: OnConflict,
     /// Shorten an expiry beyond the keyspace's maximum TTL instead of rejecting the key.
     pub cap_ttl: bool,
+    pub integers: Integers,
     pub quorum: WriteQuorum,
 }
 
@@ -336,7 +338,11 @@ impl Loader<'_> {
             if values.is_empty() {
                 return Ok(Done::Expired);
             }
+            if self.how.integers.sum_integers {
+                sum_integers(&mut values)?;
+            }
             values.sort();
+            merge_empty(&mut values);
             if !self.target.keeps_siblings() {
                 merge_identical(&mut values);
             }
@@ -356,13 +362,21 @@ impl Loader<'_> {
     ) -> Result<Done, Failure> {
         let bytes = values.iter().map(|value| value.bytes.len() as u64).sum();
         let (now_ms, keeps_siblings) = (self.target.now_ms(), self.target.keeps_siblings());
-        let wanted = Wanted { key, values, is_all, context, now_ms, keeps_siblings };
+        let protects_counters = !self.how.integers.plain_integers;
+        let wanted =
+            Wanted { key, values, is_all, context, now_ms, keeps_siblings, protects_counters };
+        // A dumped counter that is written blindly would be summed with the original when it returns.
+        let may_be_counter = protects_counters
+            && keeps_siblings
+            && context.is_some()
+            && values.iter().any(|value| counter::integer(&value.bytes).is_some());
+        let may_write_blind = self.may_write_blind() && !may_be_counter;
         let replaces = self.how.on_conflict == OnConflict::Replace;
         'rounds: for round in 0..ROUNDS {
             let (found, proven, is_blind) = match self.look(key).await {
                 Ok((found, proven)) => (found, proven, false),
                 // With all replicas down, fallbacks accept a write but cannot prove a key absent.
-                Err(failure) if failure.code() == "QUORUM_UNMET" && self.may_write_blind() => {
+                Err(failure) if failure.code() == "QUORUM_UNMET" && may_write_blind => {
                     (GetReply::default(), false, true)
                 }
                 Err(failure) => return Err(failure),
@@ -372,6 +386,7 @@ impl Loader<'_> {
                 Todo::NeedsSiblings => {
                     return Err(self.target.siblings_unsupported(key, values.len()));
                 }
+                Todo::InflatesCounter => return Err(inflates_counter(key)),
                 Todo::Nothing if replaces && found.siblings.len() > values.len() => {
                     return Err(replaced_none(key));
                 }
@@ -485,6 +500,20 @@ impl Loader<'_> {
 /// Whether the key may have no more beside what it holds.
 fn is_full(failure: &Failure) -> bool {
     matches!(failure.code(), "OBJECT_TOO_LARGE" | "TOO_MANY_SIBLINGS")
+}
+
+fn inflates_counter(key: &[u8]) -> Failure {
+    let what = format!("{} may be a counter, and loading it would change its sum", key::show(key));
+    Failure::new(Exit::Conflict, "SIBLINGS", what)
+        .why(
+            "--on-conflict sibling or an unreadable neighbouring line requires keeping its \
+             integer, and the next increment would add the loaded integer to it",
+        )
+        .state("the key was not changed")
+        .advice(
+            "fix any unreadable line, then use --on-conflict replace or --on-conflict skip\n\
+             to keep both integers, add --plain-integers",
+        )
 }
 
 fn replaced_none(key: &[u8]) -> Failure {

@@ -7,10 +7,10 @@ use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::key;
 use crate::output::{self, note};
 use crate::time::now_ms;
 use crate::value::{SENDABLE_BYTES_MAX, check_size, sha256};
+use crate::{counter, key};
 use bytes::Bytes;
 use proto::v1::Sibling;
 use std::ffi::OsStr;
@@ -42,6 +42,13 @@ pub(crate) async fn run(
             }
             _ => {}
         }
+        let parts = found.siblings.iter().map(|sibling| &sibling.value[..]);
+        let may_lose_parts = args.pick.is_some() && !args.plain_integers;
+        match counter::sum_of_parts(parts).filter(|_| may_lose_parts) {
+            Some(sum) if round == 1 => return Err(may_be_counter(&key, &found.siblings, sum)),
+            Some(_) => break,
+            None => {}
+        }
         let value = match (&args.pick, &args.exec) {
             (Some(pick), _) => picked(&key, &found.siblings, pick)?,
             (None, Some(command)) => merged(&key, &found.siblings, command).await?,
@@ -67,6 +74,17 @@ pub(crate) async fn run(
     let advice = format!("kvctl get {} -o json", key::typed(&key));
     Err(several(&key, &now.siblings, &advice)
         .state("somebody has put another value meanwhile: both are kept"))
+}
+
+fn may_be_counter(key: &[u8], siblings: &[Sibling], sum: i128) -> Failure {
+    let advice = format!(
+        "to keep the sum: kvctl incr {} --by 0\n\
+         to keep one value: repeat the command with --plain-integers",
+        key::typed(key)
+    );
+    several(key, siblings, &advice)
+        .why(format!("its integers may be the parts of a counter whose sum is {sum}"))
+        .state("nothing was put")
 }
 
 /// The value that is to stay.

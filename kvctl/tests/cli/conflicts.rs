@@ -85,6 +85,29 @@ fn a_value_that_comes_while_others_are_merged_is_merged_too() {
 }
 
 #[test]
+fn picking_one_of_several_integers_needs_a_flag() {
+    let node = with(&["10", "20\n"]);
+    for pick in ["newest", "0", "sha256:4a44"] {
+        let refused = run(&node.address, &["resolve", "k", "--pick", pick]);
+        fails(&refused, 4);
+        assert!(text(&refused.stderr).contains("sum is 30"), "{}", text(&refused.stderr));
+    }
+    fails(&run(&node.address, &["resolve", "k", "--exec", "cat", "--plain-integers"]), 2);
+    exits(&run(&node.address, &["resolve", "k", "--pick", "0", "--plain-integers"]), 0);
+    assert_eq!(value(&node), "10");
+
+    let node = with(&["10", "text"]);
+    exits(&run(&node.address, &["resolve", "k", "--pick", "0"]), 0);
+}
+
+#[test]
+fn an_increment_with_a_ttl_is_not_sent_to_a_node_that_would_ignore_it() {
+    let refused = run(&with(&[]).address, &["incr", "k", "--ttl", "1m"]);
+    fails(&refused, 8);
+    assert!(text(&refused.stderr).contains("protocol level 4"), "{}", text(&refused.stderr));
+}
+
+#[test]
 fn an_editor_needs_a_terminal() {
     let node = with(&["one"]);
     fails(&run(&node.address, &["edit", "k"]), 9);

@@ -3,6 +3,8 @@
 use super::expiry::Expiry;
 use super::item::Value;
 use crate::cli::OnConflict;
+use crate::counter;
+use crate::error::Failure;
 use bytes::Bytes;
 use proto::v1::{GetReply, Sibling};
 use sha2::{Digest, Sha256};
@@ -16,6 +18,8 @@ pub(super) enum Todo {
     Nothing,
     /// It would need several values, and the keyspace holds only one per key.
     NeedsSiblings,
+    /// It would get an integer in addition to one that the source does not have.
+    InflatesCounter,
     /// In this order.
     Put(Vec<Put>),
 }
@@ -46,6 +50,8 @@ pub(super) struct Wanted<'a> {
     pub now_ms: u64,
     /// Whether the keyspace can hold several values per key.
     pub keeps_siblings: bool,
+    /// Whether integers are treated as possible parts of a counter.
+    pub protects_counters: bool,
 }
 
 /// Compares what a key holds with what it is to hold. `proven` says that what it holds is on as many
@@ -57,6 +63,12 @@ pub(super) fn todo(how: OnConflict, found: &GetReply, proven: bool, wanted: &Wan
     there.sort_by_key(|sibling| stored_expiry(sibling));
     // A load that was cut off has left some of the values, and no others.
     let others = there.iter().any(|it| wanted.values.iter().all(|value| value.bytes != it.value));
+    // Equal parts of a counter each count, so they are matched one to one.
+    let has_other_part = there.iter().any(|it| {
+        let stored = there.iter().filter(|other| other.value == it.value).count();
+        let loaded = wanted.values.iter().filter(|value| value.bytes == it.value).count();
+        stored > loaded && counter::integer(&it.value).is_some()
+    });
     let held = |at: usize| {
         let mut equal = there.iter().filter(|sibling| sibling.value == wanted.values[at].bytes);
         equal.nth(wanted.equal_before(at)).copied()
@@ -78,7 +90,9 @@ pub(super) fn todo(how: OnConflict, found: &GetReply, proven: bool, wanted: &Wan
     };
     let is_current = |at: usize| held(at).is_some_and(|stored| !needs_new_expiry(at, stored));
     let same = there.len() == wanted.values.len() && (0..there.len()).all(is_current);
-    if how == OnConflict::Skip && (others || same && proven) {
+    // Only an increment creates a typed counter, so an interrupted load cannot have left it.
+    let is_counting = has_other_part || there.iter().any(|it| it.is_counter);
+    if how == OnConflict::Skip && (others || is_counting || same && proven) {
         return Todo::Skip;
     }
     if same && proven {
@@ -87,6 +101,12 @@ pub(super) fn todo(how: OnConflict, found: &GetReply, proven: bool, wanted: &Wan
     let adds = (keeps || !wanted.is_all) && !there.is_empty();
     if !wanted.keeps_siblings && (wanted.values.len() > 1 || adds && others) {
         return Todo::NeedsSiblings;
+    }
+    let is_new_part =
+        |at: usize| held(at).is_none() && counter::integer(&wanted.values[at].bytes).is_some();
+    let adds_part = adds && (0..wanted.values.len()).any(is_new_part);
+    if wanted.protects_counters && adds_part && has_other_part {
+        return Todo::InflatesCounter;
     }
     let put = |at: usize, context: &Bytes, seen: &Bytes| Put {
         value: wanted.values[at].bytes.clone(),
@@ -128,13 +148,34 @@ pub(super) fn todo(how: OnConflict, found: &GetReply, proven: bool, wanted: &Wan
 /// Reduces identical siblings, such as concurrent adds of a set member, to the one that expires
 /// last. Equal numbers are kept because they may be the parts of a counter. `values` is sorted.
 pub(super) fn merge_identical(values: &mut Vec<Value>) {
-    let is_number = |bytes: &[u8]| str::from_utf8(bytes).is_ok_and(|it| it.parse::<i64>().is_ok());
     if let [first, .., last] = &values[..]
         && first.bytes == last.bytes
-        && !is_number(&first.bytes)
+        && counter::integer(&first.bytes).is_none()
     {
         values.drain(..values.len() - 1);
     }
+}
+
+/// Reduces empty values to the one that expires last, which is how a get shows them. `values` is
+/// sorted.
+pub(super) fn merge_empty(values: &mut Vec<Value>) {
+    let empty = values.iter().take_while(|value| value.bytes.is_empty()).count();
+    values.drain(..empty.saturating_sub(1));
+}
+
+/// Replaces several integers with their sum, which expires with the last of them.
+pub(super) fn sum_integers(values: &mut Vec<Value>) -> Result<(), Failure> {
+    let Some(sum) = counter::sum_of_parts(values.iter().map(|value| &value.bytes[..])) else {
+        return Ok(());
+    };
+    if i64::try_from(sum).is_err() {
+        let what = format!("the sum {sum} does not fit in a signed 64-bit counter");
+        return Err(Failure::usage(what).state("the key was not changed"));
+    }
+    let parts = values.extract_if(.., |value| counter::integer(&value.bytes).is_some());
+    let expiry = parts.map(|part| part.expiry).max().unwrap_or(Expiry::Never);
+    values.push(Value { bytes: sum.to_string().into(), expiry });
+    Ok(())
 }
 
 impl Wanted<'_> {
@@ -222,7 +263,15 @@ mod tests {
     }
 
     fn wanted(values: &[Value]) -> Wanted<'_> {
-        Wanted { key: b"k", values, is_all: true, context: None, now_ms: 0, keeps_siblings: true }
+        Wanted {
+            key: b"k",
+            values,
+            is_all: true,
+            context: None,
+            now_ms: 0,
+            keeps_siblings: true,
+            protects_counters: true,
+        }
     }
 
     fn values(count: std::ops::Range<usize>) -> impl Strategy<Value = Vec<Bytes>> {
@@ -254,7 +303,34 @@ mod tests {
         prop::sample::select(vec![OnConflict::Replace, OnConflict::Sibling, OnConflict::Skip])
     }
 
+    fn parts() -> impl Strategy<Value = Vec<Bytes>> {
+        let part = prop::sample::select(vec!["1", "5", "5\n", "text"]).prop_map(Bytes::from);
+        prop::collection::vec(part, 1..4)
+    }
+
     proptest! {
+        #[test]
+        fn a_counter_ends_with_its_own_sum_or_that_of_the_source(
+            before in parts(),
+            mut source in parts(),
+            how in how(),
+            is_all: bool,
+        ) {
+            let sum = |values: Vec<&Bytes>| -> i64 {
+                values.into_iter().filter_map(|value| counter::integer(value)).sum()
+            };
+            let mut key = Key::default();
+            before.iter().for_each(|value| key.other(value, Bytes::new()));
+            let original = sum(key.values());
+            source.sort();
+            let values = permanent(&source);
+            let wanted = Wanted { is_all, ..wanted(&values) };
+            if let Todo::Put(puts) = todo(how, &key.get(), true, &wanted) {
+                puts.iter().for_each(|put| key.put(put));
+            }
+            prop_assert!([original, sum(source.iter().collect())].contains(&sum(key.values())));
+        }
+
         #[test]
         fn a_load_that_was_cut_off_is_made_whole_by_the_same_load(
             before in values(0..4),

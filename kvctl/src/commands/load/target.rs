@@ -55,7 +55,8 @@ impl Target {
             ),
             count => (
                 format!("the source has {count} values for it: siblings or the parts of a counter"),
-                "resolve or sum the values in the source, or use a keyspace that keeps siblings",
+                "add --sum-integers if it is a counter; otherwise resolve the values in the \
+                 source, or use a keyspace that keeps siblings",
             ),
         };
         Failure::new(Exit::Conflict, "SIBLINGS", what)

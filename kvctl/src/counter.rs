@@ -1,0 +1,29 @@
+//! Recognizes values that may be the parts of a counter.
+//!
+//! An increment sums all integer values of a key. Counters written below protocol level 4 are
+//! stored as such values, and nothing distinguishes them from a conflict between puts.
+
+/// The integer in a value. Like the server, this ignores surrounding whitespace.
+pub(crate) fn integer(value: &[u8]) -> Option<i64> {
+    str::from_utf8(value).ok()?.trim().parse().ok()
+}
+
+/// The sum of the integers among these values, if there are at least two.
+pub(crate) fn sum_of_parts<'a>(values: impl IntoIterator<Item = &'a [u8]>) -> Option<i128> {
+    let parts: Vec<i128> = values.into_iter().filter_map(integer).map(i128::from).collect();
+    (parts.len() > 1).then(|| parts.iter().sum())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn two_integers_may_be_a_counter() {
+        let sum = |values: &[&str]| sum_of_parts(values.iter().map(|value| value.as_bytes()));
+        assert_eq!(sum(&["10", "text", " 20\n", "-1"]), Some(29));
+        assert_eq!(sum(&["10", "1.5", ""]), None);
+        let max = i64::MAX.to_string();
+        assert_eq!(sum(&[&max, &max]), Some(2 * i128::from(i64::MAX)));
+    }
+}
