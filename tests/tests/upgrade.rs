@@ -12,6 +12,7 @@ use std::io::Write;
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
+use tests::http::ask;
 use tests::load::{Load, Options, Summary};
 use tests::process::{Cluster, Kvctl, Node, binary, ok, run, text};
 use tests::topology::{exits, json};
@@ -165,8 +166,8 @@ const NEWEST: u64 = proto::build::PROTOCOL_LEVEL as u64;
 #[derive(Clone, Copy)]
 enum Build<'a> {
     Current,
-    /// This build, held at level 2.
-    Held,
+    /// This build, held at a lower level.
+    Held(u64),
     Released(&'a Path),
 }
 
@@ -174,9 +175,17 @@ impl Build<'_> {
     fn install(self, node: &mut Node) {
         (node.program, node.env) = match self {
             Self::Current => (None, Vec::new()),
-            Self::Held => (None, vec![("KVD_PROTOCOL_LEVEL_MAX", "2".to_owned())]),
+            Self::Held(level) => (None, vec![("KVD_PROTOCOL_LEVEL_MAX", level.to_string())]),
             Self::Released(kvd) => (Some(kvd.to_owned()), Vec::new()),
         };
+    }
+
+    fn level(self) -> u64 {
+        match self {
+            Self::Current => NEWEST,
+            Self::Held(level) => level,
+            Self::Released(_) => released_level(),
+        }
     }
 
     fn restart(self, node: &mut Node) {
@@ -222,13 +231,13 @@ fn assert_refused(kvctl: Kvctl, reason: &str) {
     assert!(text(&output.stderr).contains(reason), "{}", text(&output.stderr));
 }
 
-/// Upgrades a cluster from `older`, which is at level 2, with rollbacks before and after activation.
+/// Upgrades a cluster from `older`, which is at level 2 or above, with rollbacks before and after activation.
 fn upgrade_with_rollbacks(older: Build<'_>) {
     let mut cluster = Cluster::start_with(3, |node| older.install(node));
-    let all = ["n1", "n2", "n3"];
+    let (all, old) = (["n1", "n2", "n3"], older.level());
     Build::Current.restart(&mut cluster.nodes[0]);
     Build::Current.restart(&mut cluster.nodes[2]);
-    wait_for_member_levels(&cluster, 0, &[NEWEST, 2, NEWEST]);
+    wait_for_member_levels(&cluster, 0, &[NEWEST, old, NEWEST]);
     (0..3).for_each(|via| cluster.wait_until_up(via, &all));
 
     // A mixed cluster serves everything that level 2 does.
@@ -238,14 +247,14 @@ fn upgrade_with_rollbacks(older: Build<'_>) {
 
     // A node that was rolled back holds the cluster back again, also while it is down.
     older.restart(&mut cluster.nodes[0]);
-    wait_for_member_levels(&cluster, 2, &[2, 2, NEWEST]);
+    wait_for_member_levels(&cluster, 2, &[old, old, NEWEST]);
     cluster.wait_until_up(0, &all);
     assert_eq!(text(&ok(cluster.kvctl_via(0, &["get", "n", "-k", "counts"]))), "3");
     assert!(cluster.nodes[0].stop().success());
     Build::Current.restart(&mut cluster.nodes[1]);
     for via in [1, 2] {
-        wait_for_member_levels(&cluster, via, &[2, NEWEST, NEWEST]);
-        assert_eq!(cluster_level(&cluster, via), Some(2));
+        wait_for_member_levels(&cluster, via, &[old, NEWEST, NEWEST]);
+        assert_eq!(cluster_level(&cluster, via), Some(old));
     }
 
     // A member that is down counts at its last reported level, which n3 has to pass on to n1.
@@ -282,8 +291,8 @@ fn upgrade_with_rollbacks(older: Build<'_>) {
     older.install(&mut cluster.nodes[2]);
     assert!(!cluster.nodes[2].try_start());
     let reason = match older {
-        Build::Released(_) => "has format 5",
-        Build::Current | Build::Held => "an active level cannot be lowered",
+        Build::Released(_) => "has format 6",
+        Build::Current | Build::Held(_) => "an active level cannot be lowered",
     };
     assert!(cluster.nodes[2].log().contains(reason), "{}", cluster.nodes[2].log());
     cluster.nodes[..2].iter_mut().for_each(Node::kill);
@@ -295,18 +304,23 @@ fn upgrade_with_rollbacks(older: Build<'_>) {
 
 #[test]
 fn a_level_becomes_active_once_no_member_is_held_below_it() {
-    upgrade_with_rollbacks(Build::Held);
+    upgrade_with_rollbacks(Build::Held(2));
+}
+
+#[test]
+fn an_active_level_is_followed_by_the_next() {
+    upgrade_with_rollbacks(Build::Held(3));
 }
 
 #[test]
 fn a_release_is_supported_until_the_next_level_is_active() {
     let Some(old) = released() else { return };
-    if released_level() == 2 {
+    if released_level() >= 2 {
         return upgrade_with_rollbacks(Build::Released(&old));
     }
     // Level 1 cannot decode what level 2 added.
     let mut cluster = Cluster::start_with(3, |node| Build::Released(&old).install(node));
-    Build::Held.restart(&mut cluster.nodes[0]);
+    Build::Held(2).restart(&mut cluster.nodes[0]);
     wait_for_member_levels(&cluster, 0, &[2, 1, 1]);
     eventually("level 1", || (cluster_level(&cluster, 0) == Some(1)).then_some(()));
     let create = ["keyspaces", "create", "newest", "--conflicts", "newest"];
@@ -329,7 +343,7 @@ fn a_release_is_supported_until_the_next_level_is_active() {
     ok(cluster.kvctl_via(1, &replace));
     ok(cluster.kvctl(&["put", "back", "again", "--w", "3"]));
 
-    Build::Held.restart(&mut cluster.nodes[0]);
+    Build::Held(2).restart(&mut cluster.nodes[0]);
     cluster.nodes[1..].iter_mut().for_each(|node| Build::Current.restart(node));
     eventually("level 2", || (cluster_level(&cluster, 0) == Some(2)).then_some(()));
     cluster.wait_until_up(0, &["n1", "n2", "n3"]);
@@ -354,7 +368,7 @@ fn new_clusters_and_joining_nodes_start_at_the_newest_level() {
 #[test]
 fn removing_the_last_older_member_activates_the_level() {
     let mut cluster = Cluster::blank(3);
-    let n4 = Build::Held.start_blank(&mut cluster, "n4");
+    let n4 = Build::Held(2).start_blank(&mut cluster, "n4");
     let mut cluster = cluster.init();
     assert_eq!(cluster_level(&cluster, 0), Some(2), "{n4} is held");
     cluster.nodes[3].kill();
@@ -369,6 +383,112 @@ fn every_program_reports_its_protocol_level() {
         let output = Command::new(binary(program)).arg("--version").output().unwrap();
         let expected = format!("{program} {} (protocol level {NEWEST}", proto::build::VERSION);
         assert!(text(&output.stdout).starts_with(&expected), "{}", text(&output.stdout));
+    }
+}
+
+/// Writes counters, touched values and contexts with `older`, and uses them at every stage of a rolling
+/// upgrade.
+fn upgrade_counters_touches_and_contexts(older: Build<'_>) {
+    let mut cluster = Cluster::start_with(3, |node| older.install(node));
+    let request = |cluster: &Cluster, via: usize, method, path: &str, headers: &[(&str, &str)]| {
+        let body: &[u8] = if method == "PUT" { b"v" } else { b"" };
+        let path = format!("/v1/kv/{path}");
+        let answer = ask(&cluster.nodes[via].address, (method, &path), headers, body);
+        assert!(answer.status < 300, "{method} {path}: {} {}", answer.status, text(&answer.body));
+        answer
+    };
+    // Reading all replicas makes the sums exact, also for builds whose add does not read.
+    let add = |cluster: &Cluster, via, key: &str, by: &str| {
+        run(cluster.kvctl_via(via, &["get", key, "--r", "3"]));
+        text(&ok(cluster.kvctl_via(via, &["incr", key, "--by", by]))).trim().parse::<u64>().unwrap()
+    };
+    let converges = |cluster: &Cluster, key, sum| {
+        for via in 0..3 {
+            eventually("the sum", || (add(cluster, via, key, "0") == sum).then_some(()));
+        }
+    };
+    ok(cluster.kvctl(&["keyspaces", "create", "counts", "--mode=linearizable", "--ttl=1h"]));
+    ok(cluster.kvctl(&["keyspaces", "create", "newest", "--conflicts", "newest"]));
+    (0..3).for_each(|via| _ = ["busy", "idle"].map(|key| add(&cluster, via, key, "10")));
+    let sessions = ["default/session", "newest/session"];
+    for path in sessions {
+        request(&cluster, 0, "PUT", path, &[("kvd-ttl", "1h")]);
+        request(&cluster, 1, "PATCH", path, &[("kvd-ttl", "2h")]);
+    }
+    // Below level 4, a context grows with every chained put. One key is kept for each stage.
+    let contexts = [0, 1, 2, 3].map(|stage| {
+        let path = format!("default/chain{stage}");
+        let put = |context: String, _| {
+            let answer = request(&cluster, 0, "PUT", &path, &[("kvd-context", &context)]);
+            answer.header("kvd-context").to_owned()
+        };
+        let first = request(&cluster, 0, "PUT", &path, &[]).header("kvd-context").to_owned();
+        let context = (0..200).fold(first, put);
+        assert!(matches!(older, Build::Held(_)) || context.len() > 4000, "{}", context.len());
+        (path, context)
+    });
+
+    for (stage, (path, context)) in contexts.iter().enumerate() {
+        let via = stage.saturating_sub(1);
+        if stage > 0 {
+            Build::Current.restart(&mut cluster.nodes[via]);
+            (0..3).for_each(|via| cluster.wait_until_up(via, &["n1", "n2", "n3"]));
+        }
+        let with_ttl = [("kvd-ttl", "1h")];
+        if stage == 3 {
+            (0..3).for_each(|via| wait_for_activation(&cluster, via));
+        } else if stage > 0 {
+            for keyspace in ["default", "counts"] {
+                let incr = ["incr", "gated", "--ttl", "1h", "-k", keyspace];
+                assert_refused(cluster.kvctl_via(2, &incr), "requires protocol level 4");
+                let path = format!("/v1/kv/{keyspace}/gated?add=1");
+                let refused = ask(&cluster.nodes[0].address, ("POST", &path), &with_ttl, b"");
+                assert_eq!(refused.json()["code"], "UPGRADE_REQUIRED");
+            }
+        }
+        for via in 0..3 {
+            add(&cluster, via, "busy", "1");
+            let sum = request(&cluster, via, "POST", "counts/n?add=1", &[]).body;
+            assert_eq!(text(&sum), (3 * stage + via + 1).to_string());
+        }
+        converges(&cluster, "busy", 33 + 3 * stage as u64);
+        for path in sessions {
+            let expiry = || {
+                let answer = request(&cluster, 2, "GET", &format!("{path}?r=3"), &[]);
+                answer.header("kvd-expires-at-ms").parse::<u64>().unwrap()
+            };
+            let before = expiry();
+            request(&cluster, via, "PATCH", path, &[("kvd-ttl", &format!("{}h", 3 + stage))]);
+            assert!(expiry() >= before + 3_600_000, "{path} at stage {stage}");
+        }
+        // A put that failed to replace the old value would leave siblings, and the get would fail.
+        let put = request(&cluster, via, "PUT", path, &[("kvd-context", context)]);
+        request(&cluster, via, "GET", &format!("{path}?r=3"), &[]);
+        assert!(stage < 3 || put.header("kvd-context").len() < 512, "{put:?}");
+    }
+
+    // The parts of a counter look like a conflict until an add converts them.
+    exits(&run(cluster.kvctl(&["get", "idle"])), 4);
+    exits(&run(cluster.kvctl(&["resolve", "idle", "--pick", "newest"])), 4);
+    converges(&cluster, "idle", 30);
+    assert_eq!(["idle", "busy"].map(|key| text(&ok(cluster.kvctl(&["get", key])))), ["30", "42"]);
+    let expiry =
+        || request(&cluster, 0, "GET", "counts/n", &[]).header("kvd-expires-at-ms").to_owned();
+    let before = expiry();
+    request(&cluster, 0, "POST", "counts/n?add=1", &[("kvd-ttl", "2h")]);
+    assert_eq!(expiry(), before);
+}
+
+#[test]
+fn counters_touches_and_contexts_survive_the_activation_of_level_4() {
+    upgrade_counters_touches_and_contexts(Build::Held(3));
+}
+
+#[test]
+fn counters_touches_and_contexts_of_a_release_survive_an_upgrade() {
+    // Level 1 has neither counters nor TTLs.
+    if let Some(old) = released().filter(|_| released_level() >= 2) {
+        upgrade_counters_touches_and_contexts(Build::Released(&old));
     }
 }
 

@@ -205,7 +205,7 @@ mod tests {
 
     #[test]
     fn this_build_supports_its_newest_feature() {
-        assert_eq!(Feature::RequestHistory.level(), Level::NEWEST);
+        assert_eq!(Feature::CounterTtl.level(), Level::NEWEST);
     }
 
     #[test]

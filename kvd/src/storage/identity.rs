@@ -596,7 +596,13 @@ mod tests {
         drop(directory);
         let v5 = include_str!("../../tests/formats/identity-v5.toml");
         assert_eq!(fs::read_to_string(&file).unwrap(), v5);
-        assert_eq!(start(dir.path(), None).protocol_level(), Level(3));
+        let mut directory = Directory::open(dir.path()).unwrap();
+        assert_eq!(directory.protocol_level(), Level(3));
+        directory.set_protocol_level(Level(4)).unwrap();
+        drop(directory);
+        let v6 = include_str!("../../tests/formats/identity-v6.toml");
+        assert_eq!(fs::read_to_string(&file).unwrap(), v6);
+        assert_eq!(start(dir.path(), None).protocol_level(), Level(4));
     }
 
     #[test]
@@ -627,11 +633,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         drop(start(dir.path(), None));
         let file = dir.path().join(IDENTITY_FILE);
-        let newer = fs::read_to_string(&file).unwrap().replace("format = 4", "format = 6");
+        let newer = fs::read_to_string(&file).unwrap().replace("format = 4", "format = 7");
         fs::write(&file, newer).unwrap();
         assert!(matches!(
             Directory::open(dir.path()),
-            Err(DirectoryError::Format { found: 6, .. })
+            Err(DirectoryError::Format { found: 7, .. })
         ));
         fs::write(&file, "nonsense").unwrap();
         assert!(matches!(Directory::open(dir.path()), Err(DirectoryError::Damaged(..))));
