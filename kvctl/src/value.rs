@@ -53,12 +53,17 @@ pub(crate) fn check_size(length: usize) -> Result<(), Failure> {
     .state("nothing was sent"))
 }
 
-/// Refuses a value that is not what its writer sent.
-pub(crate) fn verify(key: &[u8], sibling: &Sibling) -> Result<(), Failure> {
+/// The checksum that the server reports for this value of a key.
+pub(crate) fn checksum(key: &[u8], value: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(key);
-    hasher.update(&sibling.value);
-    let found = hasher.finalize();
+    hasher.update(value);
+    hasher.finalize()
+}
+
+/// Refuses a value that is not what its writer sent.
+pub(crate) fn verify(key: &[u8], sibling: &Sibling) -> Result<(), Failure> {
+    let found = checksum(key, &sibling.value);
     if found == sibling.checksum {
         return Ok(());
     }

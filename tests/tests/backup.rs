@@ -379,6 +379,20 @@ fn a_restored_counter_keeps_its_sum_and_expiry_and_keeps_counting() {
     assert_stored(&cluster, "lww", "hits", &[("30", expiry)]);
 }
 
+/// A partial reset changes the sum, but neither the context nor the expiry.
+#[test]
+fn an_incremental_backup_notices_a_partial_reset_of_a_counter() {
+    let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
+    let added = json(succeeds(&cluster, "incr n --by 1000 -o json").as_bytes());
+    succeeds(&cluster, "incr n");
+    backup(&cluster, dir.path(), &[]);
+    succeeds(&cluster, &format!("delete n --context {}", added["context"].as_str().unwrap()));
+    assert_stored(&cluster, "default", "n", &[("1", 0)]);
+    let saved = backup(&cluster, dir.path(), &[]);
+    succeeds(&cluster, &format!("backup restore {} -k default --into copy --yes", saved.display()));
+    assert_stored(&cluster, "copy", "n", &[("1", 0)]);
+}
+
 #[test]
 fn the_parts_of_an_older_counter_are_summed_or_refused() {
     let cluster = Cluster::start(1);

@@ -348,7 +348,8 @@ impl Compared {
     fn compare(&mut self, is_complete: bool, items: Vec<ScanItem>) {
         self.is_complete &= is_complete;
         for ScanItem { key, siblings, context } in items {
-            let mark = records::mark(&context, siblings.iter().map(|it| it.expires_at_ms));
+            let values = siblings.iter().map(|it| (it.expires_at_ms, it.checksum));
+            let mark = records::mark(&context, values);
             if self.gone.remove(&key) == Some(mark) {
                 self.same.keys += 1;
                 self.same.value_bytes += siblings.iter().map(|it| it.size).sum::<u64>();

@@ -6,7 +6,7 @@ use crate::commands::load::{Expiry, Item, Place, Value, Values};
 use crate::context;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::value::{base64, from_base64, hex};
+use crate::value::{base64, checksum, from_base64, hex};
 use bytes::Bytes;
 use proto::v1::Sibling;
 use serde::{Deserialize, Serialize};
@@ -34,14 +34,18 @@ struct Line<'a> {
 /// Tells states of a key apart.
 pub(super) type Mark = [u8; 16];
 
-/// The mark of a key with this context, whose values expire then; 0: never.
-pub(super) fn mark(context: &[u8], expiries: impl IntoIterator<Item = u64>) -> Mark {
-    let mut expiries: Vec<u64> = expiries.into_iter().collect();
-    expiries.sort_unstable();
+/// The mark of a key, from its context and each value's expiry time and checksum. The context alone
+/// is not enough, because neither a touch nor a partial reset of a counter changes it.
+pub(super) fn mark(context: &[u8], values: impl IntoIterator<Item = (u64, u32)>) -> Mark {
+    let mut values: Vec<(u64, u32)> = values.into_iter().collect();
+    values.sort_unstable();
     let mut hasher = Sha256::new();
-    expiries.iter().for_each(|at_ms| hasher.update(at_ms.to_be_bytes()));
+    for (at_ms, checksum) in &values {
+        hasher.update(at_ms.to_be_bytes());
+        hasher.update(checksum.to_be_bytes());
+    }
     hasher.update(context);
-    hasher.update((expiries.len() as u64).to_be_bytes());
+    hasher.update((values.len() as u64).to_be_bytes());
     let mut mark = Mark::default();
     mark.copy_from_slice(&hasher.finalize()[..16]);
     mark
@@ -218,9 +222,11 @@ pub(super) fn marks(backup: &Path, files: &[Stored]) -> Result<HashMap<Bytes, Ma
         file.check(backup).map_err(|why| damaged(&backup.join(&file.name)).why(why))?;
         for key in Keys::open(backup.join(&file.name))? {
             let Key { key, values, context, expiries } = key?;
+            let checksums = values.iter().map(|value| checksum(&key, value));
+            let mark = mark(&context, expiries.into_iter().zip(checksums));
             match values.is_empty() {
                 true => marks.remove(&key),
-                false => marks.insert(key, mark(&context, expiries)),
+                false => marks.insert(key, mark),
             };
         }
     }
@@ -350,10 +356,12 @@ mod tests {
     }
 
     #[test]
-    fn a_mark_is_of_context_and_expiry() {
-        let one = mark(b"c", [0, 5]);
-        assert_eq!(one, mark(b"c", [5, 0]));
-        for other in [mark(b"c", [0]), mark(b"d", [0, 5]), mark(b"c", [0, 6]), mark(b"c", [])] {
+    fn a_mark_depends_on_context_expiry_and_checksum() {
+        assert_ne!(mark(b"c", [(0, 1)]), mark(b"c", [(0, 2)]));
+        let mark = |context, expiries: &[u64]| mark(context, expiries.iter().map(|at| (*at, 1)));
+        let one = mark(b"c", &[0, 5]);
+        assert_eq!(one, mark(b"c", &[5, 0]));
+        for other in [mark(b"c", &[0]), mark(b"d", &[0, 5]), mark(b"c", &[0, 6]), mark(b"c", &[])] {
             assert_ne!(one, other);
         }
     }
