@@ -112,7 +112,7 @@ fn what_a_cluster_held_is_held_by_a_smaller_one_after_a_restore() {
         for value in ["one", "other"] {
             ok(cluster.kvctl(&["put", "conflict", value, "--blind"]));
         }
-        // A part of the number on each node, all the same.
+        // The counter has a shard on each node, but is dumped as one value.
         for via in 0..3 {
             ok(cluster.kvctl_via(via, &["incr", "visits", "--by", "5"]));
         }
@@ -122,7 +122,7 @@ fn what_a_cluster_held_is_held_by_a_smaller_one_after_a_restore() {
         let keyspaces = ["default", "events"];
         (keyspaces.map(|keyspace| held(&cluster, keyspace)), keyspaces)
     };
-    assert_eq!(before[0].len(), 500 + 2 + 2 + 3);
+    assert_eq!(before[0].len(), 500 + 2 + 2 + 1);
 
     let cluster = Cluster::start(1);
     exits(&run(cluster.kvctl(&["backup", "restore", at, "--no-input"])), 9);
