@@ -3,7 +3,7 @@
 //! is sealed with a key the cluster is born with and never serves.
 //!
 //! version u8 = 1 or 2 · cluster id u128 · key hash u128 · clock · counter · seal u128, big-endian.
-//! Only version 2 has a counter: stage u32 · n u8 · n × (actor u64, position) · version u64 and hash u64
+//! Only version 2 has a counter: stage u32 · sum u64 · n u8 · n × (actor u64, position) · version u64 and hash u64
 //! of the older parts, if there are any.
 //! The seal is SipHash-2-4-128 of all before it (Aumasson and Bernstein, 2012).
 
@@ -127,6 +127,7 @@ impl Sealer {
 
 fn put_counter(out: &mut Vec<u8>, counter: &SeenCounter) {
     out.put_u32(counter.stage);
+    out.put_u64(counter.sum);
     out.put_u8(counter.positions.len() as u8);
     for (actor, position) in &counter.positions {
         out.put_u64(actor.0);
@@ -139,7 +140,7 @@ fn put_counter(out: &mut Vec<u8>, counter: &SeenCounter) {
 }
 
 fn get_counter(body: &mut Bytes) -> Result<SeenCounter, DecodeError> {
-    let stage = body.try_get_u32()?;
+    let (stage, sum) = (body.try_get_u32()?, body.try_get_u64()?);
     let positions =
         (0..body.try_get_u8()?).map(|_| Ok((Actor(body.try_get_u64()?), get_position(body)?)));
     let positions = positions.collect::<Result<_, DecodeError>>()?;
@@ -149,7 +150,7 @@ fn get_counter(body: &mut Bytes) -> Result<SeenCounter, DecodeError> {
             Some(OlderParts { through: Counter(body.try_get_u64()?), hash: body.try_get_u64()? })
         }
     };
-    Ok(SeenCounter { stage, positions, older })
+    Ok(SeenCounter { stage, sum, positions, older })
 }
 
 /// Not a secret: only tells keys apart, so an unkeyed hash will do.

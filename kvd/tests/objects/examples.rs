@@ -44,9 +44,11 @@ fn a_delete_resets_only_the_increments_it_observed() {
     a.apply(&add(1000, None), 1);
     let context = seen(&a, 1);
     a.apply(&add(1, None), 2);
+    let etag = seen(&a, 2);
     b.apply(&delete(&context), 3); // b has never heard of the counter
     sync(&mut a, &mut b);
     assert_only(&a.copy, 4, "1", None);
+    assert_ne!(seen(&a, 4), etag, "a conditional get would keep the old sum");
 }
 
 #[test]

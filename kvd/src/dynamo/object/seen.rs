@@ -36,6 +36,9 @@ pub struct Seen {
 pub struct SeenCounter {
     /// The retirement stage of the copy that was read.
     pub stage: u32,
+    /// The low 64 bits of the sum. A context also serves as an ETag, and a partial reset changes the sum
+    /// without changing any position.
+    pub sum: u64,
     /// The positions of the most recently updated shards.
     pub positions: Vec<(Actor, Position)>,
     /// Stands for all older parts, if there are too many to list.
@@ -145,6 +148,7 @@ impl Object {
         positions.extend(self.pending_fold().map(|fold| (fold.actor, fold.latest)));
         let counter = SeenCounter {
             stage: self.retirement_stage(),
+            sum: parts.sum() as u64,
             positions,
             older: through.map(|through| self.older_parts(through)),
         };
