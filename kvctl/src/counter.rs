@@ -1,7 +1,14 @@
 //! Recognizes values that may be the parts of a counter.
 //!
 //! An increment sums all integer values of a key. Counters written below protocol level 4 are
-//! stored as such values, and nothing distinguishes them from a conflict between puts.
+//! stored as such values, and nothing distinguishes them from a conflict between puts of that time.
+
+use proto::v1::Sibling;
+
+/// Whether a stored value is a counter or may be a part of one.
+pub(crate) fn may_be_part(sibling: &Sibling) -> bool {
+    !sibling.is_from_put && integer(&sibling.value).is_some()
+}
 
 /// The integer in a value. Like the server, this ignores surrounding whitespace.
 pub(crate) fn integer(value: &[u8]) -> Option<i64> {

@@ -139,11 +139,12 @@ pub fn not_one_value(key: &[u8], values: usize) -> Failure {
         _ => failure(
             ErrorCode::TooManySiblings,
             format!("{key} has {values} values"),
-            "only one can be given another time to live",
+            "touch requires exactly one value",
         ),
     };
     if values > 1 {
-        failure.advice = "put one value, with the context of a get: it replaces them all".into();
+        failure.advice =
+            "put one value with the context of a get, or add 0 if the key is a counter".into();
     }
     not_applied(failure)
 }
@@ -260,7 +261,9 @@ pub fn context(error: &ContextError) -> Failure {
     not_applied(refused)
 }
 
-/// A put over a limit of the key.
+const NOT_A_NUMBER_ADVICE: &str = "get the key to check its value; a put replaces it";
+
+/// A write that the coordinator refused because of what the key holds.
 pub fn write_refused(refused: &WriteRefused) -> Failure {
     let (code, advice) = match refused {
         WriteRefused::TooManySiblings(_) => (
@@ -271,7 +274,7 @@ pub fn write_refused(refused: &WriteRefused) -> Failure {
             ErrorCode::ObjectTooLarge,
             "get the key and put one value with the context that came with it",
         ),
-        WriteRefused::NoNumber => (ErrorCode::NotANumber, "put a number there first"),
+        WriteRefused::NoNumber => (ErrorCode::NotANumber, NOT_A_NUMBER_ADVICE),
         WriteRefused::NotOneValue(values) => return not_one_value(b"", *values),
         WriteRefused::StaleContext => (
             ErrorCode::ConditionFailed,
@@ -374,7 +377,7 @@ pub fn quorum_unmet(unmet: Unmet<'_>) -> Failure {
     };
     detail.advice = match outcome {
         Some(Outcome::Unknown) => RETRY.into(),
-        _ if proves_nothing || !is_set => {
+        _ if proves_nothing || !is_set || matches!(verb, "add" | "touch") => {
             "again when the replicas are back\nkvctl nodes list".into()
         }
         _ => format!("again when the replicas are back, or with a lower {name}\nkvctl nodes list"),
@@ -429,16 +432,17 @@ pub fn not_linearizable(keyspace: &str) -> Failure {
 
 /// Where the newest wins, of two additions one would be lost.
 pub fn no_sums(keyspace: &str) -> Failure {
-    let why = format!("in {keyspace} the newest put wins: of two additions one would be lost");
-    let mut refused = argument("nothing can be added to here", why);
+    let why = "it is last-write-wins, so one of two concurrent increments would be lost";
+    let mut refused = argument(&format!("keyspace {keyspace} does not support counters"), why);
     refused.advice = "kvctl keyspaces create NAME --mode linearizable".into();
     refused
 }
 
 /// There a value's time is nobody's to prolong who does not know that it is still there.
 pub fn no_touch(keyspace: &str) -> Failure {
-    let why = format!("{keyspace} is linearizable: what is there may be somebody else's by now");
-    let mut refused = argument("the value cannot be touched", why);
+    let why =
+        format!("keyspace {keyspace} is linearizable, and another client may own the key by now");
+    let mut refused = argument("linearizable keyspaces do not support touch", why);
     refused.advice =
         "put it again, if it is unchanged: kvctl put KEY VALUE --ttl 30s --if-context CONTEXT"
             .into();
@@ -471,10 +475,10 @@ pub fn read_condition_failed(key: &[u8]) -> Failure {
 
 /// There is nothing to add to.
 pub fn not_a_number(key: &[u8]) -> Failure {
-    let what = format!("{} cannot be added to", key_text(key));
-    let why = "its value is no whole number of 64 bits, or would be none afterwards";
+    let what = format!("cannot increment {}", key_text(key));
+    let why = "its value is not a 64-bit integer, or the sum would overflow";
     let mut failed = failure(ErrorCode::NotANumber, what, why);
-    failed.advice = "put a number there first".into();
+    failed.advice = NOT_A_NUMBER_ADVICE.into();
     not_applied(failed)
 }
 
@@ -540,7 +544,8 @@ pub fn no_order(keyspace: &Keyspace) -> Failure {
 
 /// A put that had to be forwarded, and no replica took it.
 pub fn forward_failed(verb: &str, key: &[u8], why: &[String], sent: bool) -> Failure {
-    let what = format!("{verb} {} reached no replica of the key", key_text(key));
+    let result = if sent { "was not confirmed by any" } else { "reached no" };
+    let what = format!("{verb} {} {result} replica of the key", key_text(key));
     let detail = failure(ErrorCode::QuorumUnmet, what, why.join(", "));
     if sent { in_doubt(detail) } else { not_applied(detail) }
 }

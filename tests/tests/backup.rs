@@ -414,14 +414,25 @@ fn the_parts_of_an_older_counter_are_summed_or_refused() {
     }
 
     exits(&load(&cluster, "-k default", &dump(&["3", "3"])), 0);
-    exits(&kvctl(&cluster, "resolve n --pick newest"), 4);
-    exits(&load(&cluster, "--on-conflict sibling", &dump(&["3", "4"])), 4);
-    exits(&load(&cluster, "--on-conflict skip", &dump(&["3", "4"])), 0);
     assert_eq!(succeeds(&cluster, "incr n --by 0"), "6\n");
+    exits(&load(&cluster, "--on-conflict sibling", &dump(&["3", "4"])), 4);
     exits(&load(&cluster, "--on-conflict skip", &dump(&["6", "4"])), 0);
     assert_stored(&cluster, "default", "n", &[("6", expiry)]);
     exits(&load(&cluster, "--on-conflict sibling --plain-integers", &dump(&["4"])), 0);
+    exits(&kvctl(&cluster, "resolve n --pick newest"), 4);
     assert_eq!(succeeds(&cluster, "incr n --by 0"), "10\n");
+}
+
+#[test]
+fn integers_that_were_put_are_an_ordinary_conflict() {
+    let cluster = Cluster::start(1);
+    for value in ["1", "2"] {
+        let line = format!(r#"{{"key":"n","value":"{value}"}}"#);
+        exits(&load(&cluster, "--on-conflict sibling", &line), 0);
+    }
+    exits(&kvctl(&cluster, "get n"), 4);
+    succeeds(&cluster, "resolve n --pick newest");
+    assert_stored(&cluster, "default", "n", &[("2", 0)]);
 }
 
 #[test]

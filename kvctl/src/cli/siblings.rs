@@ -30,8 +30,8 @@ sh, gets the values on its standard input, each beginning on a line of its own, 
 \"$2\" and so on; what it prints is the value, byte for byte. If it fails nothing is put. If somebody
 writes the key meanwhile it is run again with what there is then.
 
-Several integers may be the parts of a counter, so --pick refuses them without --plain-integers.
-To sum them, run `kvctl incr KEY --by 0`.
+Without --plain-integers, --pick refuses several integers if one of them is a counter or was
+written below protocol level 4. To sum them, run `kvctl incr KEY --by 0`.
 
 Examples:
   kvctl resolve cart:7 --pick newest

@@ -238,7 +238,7 @@ pub(crate) struct Incr {
 pub(crate) struct Touch {
     #[command(flatten)]
     pub key: OneKey,
-    /// How long the value is there from now on, such as 30m or 7d; 0: for good [default: as the keyspace says]
+    /// New time to live, such as 30m or 7d; 0 means no expiry [default: the keyspace's TTL]
     #[arg(long, value_name = "TIME", value_parser = parse_ttl)]
     pub ttl: Option<u64>,
 }

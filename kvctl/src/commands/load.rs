@@ -505,10 +505,7 @@ fn is_full(failure: &Failure) -> bool {
 fn inflates_counter(key: &[u8]) -> Failure {
     let what = format!("{} may be a counter, and loading it would change its sum", key::show(key));
     Failure::new(Exit::Conflict, "SIBLINGS", what)
-        .why(
-            "--on-conflict sibling or an unreadable neighbouring line requires keeping its \
-             integer, and the next increment would add the loaded integer to it",
-        )
+        .why("the load has to keep the current integer, and the next increment would sum both")
         .state("the key was not changed")
         .advice(
             "fix any unreadable line, then use --on-conflict replace or --on-conflict skip\n\

@@ -43,7 +43,9 @@ pub(crate) async fn run(
             _ => {}
         }
         let parts = found.siblings.iter().map(|sibling| &sibling.value[..]);
-        let may_lose_parts = args.pick.is_some() && !args.plain_integers;
+        let may_lose_parts = args.pick.is_some()
+            && !args.plain_integers
+            && found.siblings.iter().any(counter::may_be_part);
         match counter::sum_of_parts(parts).filter(|_| may_lose_parts) {
             Some(sum) if round == 1 => return Err(may_be_counter(&key, &found.siblings, sum)),
             Some(_) => break,

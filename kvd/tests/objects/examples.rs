@@ -2,8 +2,8 @@
 
 use crate::node::{Node, add, delete, put, text_length, touch, values};
 use kvd::dynamo::object::{
-    EXPIRED_KEPT, EXPIRED_MAX, Intent, Object, RETIRE_ABOVE, Rank, ReadCoverage, Scope, Seen,
-    WriteRefused,
+    Action, EXPIRED_KEPT, EXPIRED_MAX, Intent, Object, RETIRE_ABOVE, Rank, ReadCoverage, Scope,
+    Seen, WriteRefused,
 };
 
 fn nodes() -> [Node; 2] {
@@ -162,6 +162,8 @@ fn a_retried_add_counts_once_at_a_replica_that_received_it() {
     }
     b.apply(&first, 2);
     assert_only(&b.copy, 3, "6", None);
+    b.apply(&Intent { action: Action::Add(7), ..first }, 3);
+    assert_only(&b.copy, 4, "13", None);
 }
 
 #[test]

@@ -67,7 +67,7 @@ pub(super) fn todo(how: OnConflict, found: &GetReply, proven: bool, wanted: &Wan
     let has_other_part = there.iter().any(|it| {
         let stored = there.iter().filter(|other| other.value == it.value).count();
         let loaded = wanted.values.iter().filter(|value| value.bytes == it.value).count();
-        stored > loaded && counter::integer(&it.value).is_some()
+        stored > loaded && counter::may_be_part(it)
     });
     let held = |at: usize| {
         let mut equal = there.iter().filter(|sibling| sibling.value == wanted.values[at].bytes);

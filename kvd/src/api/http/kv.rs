@@ -121,7 +121,13 @@ async fn get(
         }
         several => {
             let what = format!("{} has {} values", key_text(&key), several.len());
-            let advice = "put one value, with the context of this answer: it replaces them all";
+            let is_integer = |text: &str| text.trim().parse::<i64>().is_ok();
+            let may_be_counter = several.iter().any(|it| !it.is_from_put)
+                && several.iter().all(|it| str::from_utf8(&it.value).is_ok_and(is_integer));
+            let advice = match may_be_counter {
+                false => "put one value, with the context of this answer: it replaces them all",
+                true => "add 0 if the key is a counter; otherwise put one value with this context",
+            };
             let mut found = json!({ "code": "SEVERAL_VALUES", "what": what, "advice": advice });
             found["context"] = json!(context::to_text(&reply.context));
             found["values"] = several.iter().map(|it| value(it, false)).collect();
@@ -218,7 +224,7 @@ async fn add(
     Ok(answer)
 }
 
-/// Gives the value another time to live.
+/// Changes the expiry of a value.
 async fn touch(
     daemon: &Daemon,
     head: &mut Parts,

@@ -70,7 +70,7 @@ impl Parameters {
 
     pub(super) fn number<T: FromStr>(&self, name: &str) -> Result<Option<T>, Failure> {
         let parsed = self.text(name)?.map(str::parse).transpose();
-        parsed.map_err(|_| not_allowed(name, "a whole number"))
+        parsed.map_err(|_| not_allowed(name, "a whole number within the supported range"))
     }
 
     /// Given without a value it is meant.

@@ -207,6 +207,7 @@ async fn persist(
             failure
         })?;
         node.features.set_active(level);
+        node.features.record_typed_counters(&node.store);
         Ok(true)
     });
     persisted.await.map_err(|_| errors::storage_dropped())?

@@ -2,9 +2,11 @@
 //! `members::levels` keeps them current.
 
 use super::cluster::Cluster;
+use crate::clock;
 use crate::dynamo::feature::{Announcement, Announcements, Feature, Level};
 use crate::dynamo::node::Uid;
 use crate::errors::Failure;
+use crate::storage::Store;
 use proto::v1::{ErrorCode, ErrorDetail, Outcome};
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -12,6 +14,8 @@ use tokio::sync::Notify;
 
 /// The maximum number of nodes that an error message names.
 const NAMED_MAX: usize = 16;
+
+const FACT_TYPED_COUNTERS: &str = "typed_counters_since";
 
 /// The state behind a node's feature gates.
 pub struct Features {
@@ -24,6 +28,7 @@ pub struct Features {
     lowest: AtomicU32,
     digest: AtomicU64,
     known: Mutex<Announcements>,
+    typed_counters_since_ms: AtomicU64,
 }
 
 impl Features {
@@ -36,6 +41,7 @@ impl Features {
             lowest: AtomicU32::new(Level::UNANNOUNCED.0),
             digest: AtomicU64::new(0),
             known: Mutex::default(),
+            typed_counters_since_ms: AtomicU64::new(u64::MAX),
         }
     }
 
@@ -47,6 +53,27 @@ impl Features {
     /// Publishes the active level. The caller must have persisted it.
     pub fn set_active(&self, level: Level) {
         self.active.store(level.0, Ordering::Release);
+    }
+
+    /// When this node first used typed counters, in Unix milliseconds; `u64::MAX` if it does not yet. An
+    /// older integer value may be a part of a counter.
+    pub fn typed_counters_since_ms(&self) -> u64 {
+        self.typed_counters_since_ms.load(Ordering::Relaxed)
+    }
+
+    /// Loads that time, or records it if the active level has just enabled typed counters.
+    pub fn record_typed_counters(&self, store: &Store) {
+        if self.active() < Feature::ObjectMetadata.level() {
+            return;
+        }
+        let stored = store.fact(FACT_TYPED_COUNTERS).ok().flatten();
+        let since_ms = stored.and_then(|bytes| bytes.try_into().ok()).unwrap_or_else(|| {
+            let now = clock::now_ms().to_be_bytes();
+            // If this write is lost, the next start records a later time, which is safe.
+            drop(store.put_fact(FACT_TYPED_COUNTERS, now.to_vec()));
+            now
+        });
+        self.typed_counters_since_ms.store(u64::from_be_bytes(since_ms), Ordering::Relaxed);
     }
 
     /// The level whose features may be used.

@@ -104,11 +104,13 @@ impl Node {
         security: Security,
         protocol_level: Level,
     ) -> Arc<Self> {
+        let features = Features::new(protocol_level, directory.protocol_level());
+        features.record_typed_counters(&store);
         Arc::new(Self {
             uid: directory.uid(),
             address,
             vote: Vote::of(&directory),
-            features: Features::new(protocol_level, directory.protocol_level()),
+            features,
             identity: Identity::of(directory),
             store,
             layouts: Layouts::default(),

@@ -87,7 +87,8 @@ async fn try_to_get(
     };
     let explain = request.explain || node.intake.slow.is_slow(started);
     let reply = values.map(|values| {
-        let sibling = |(it, value)| shown::sibling(&get.cluster.sealer, &get.key, it, value);
+        let sibling =
+            |(it, value)| shown::sibling((node, &get.cluster.sealer), &get.key, it, value);
         get.reply(visible.iter().zip(values).map(sibling).collect(), purpose.scope(now_ms), explain)
     });
     get.finish_behind_the_answer();

@@ -362,6 +362,9 @@ async fn coordinate_here(
             Ok(Ok(Err(StoreError::Refused(WriteRefused::NotOneValue(values))))) => {
                 return Err(errors::not_one_value(checked.key.bytes(), values));
             }
+            Ok(Ok(Err(StoreError::Refused(WriteRefused::NoNumber)))) => {
+                return Err(errors::not_a_number(checked.key.bytes()));
+            }
             Ok(Ok(Err(error))) => return Err(errors::storage(&error)),
             Ok(Err(_)) => return Err(errors::storage_dropped()),
             Err(_) => {

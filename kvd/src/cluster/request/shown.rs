@@ -1,6 +1,7 @@
 //! Turns an object into the values and contexts of a response.
 
 use super::wire_dot;
+use crate::cluster::node::Node;
 use crate::dynamo::context::Sealer;
 use crate::dynamo::key::Key;
 use crate::dynamo::object::{Object, Scope, Visible};
@@ -34,7 +35,12 @@ pub(super) fn visible(key: &Key, object: &Object, now_ms: u64) -> Vec<Visible> {
 }
 
 /// One value of a response. `value` is its decompressed bytes, or empty if those were not requested.
-pub(super) fn sibling(sealer: &Sealer, key: &Key, shown: &Visible, value: Bytes) -> Sibling {
+pub(super) fn sibling(
+    (node, sealer): (&Node, &Sealer),
+    key: &Key,
+    shown: &Visible,
+    value: Bytes,
+) -> Sibling {
     let Visible { dot, record, is_counter, context } = shown;
     Sibling {
         value,
@@ -46,5 +52,6 @@ pub(super) fn sibling(sealer: &Sealer, key: &Key, shown: &Visible, value: Bytes)
         size: record.value.as_ref().map_or(0, Value::length) as u64,
         revision: 0,
         is_counter: *is_counter,
+        is_from_put: !is_counter && dot.counter.ms() >= node.features.typed_counters_since_ms(),
     }
 }

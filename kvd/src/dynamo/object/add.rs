@@ -49,7 +49,7 @@ impl Additions {
     ) -> Result<Coordinated, WriteRefused> {
         let object = intent.base(local);
         self.note(&object); // the node may have restarted since
-        if let Some(dot) = self.earlier_attempt(intent.record.request, &object) {
+        if let Some(dot) = self.earlier_attempt((intent.record.request, by), &object) {
             return Ok(Coordinated { object, dot, ceiling: None });
         }
         let sum = object.wide_sum(minter.now_ms)?.saturating_add(by.into());
@@ -87,11 +87,11 @@ impl Additions {
     }
 
     /// The dot of this request, if `copy` includes it.
-    fn earlier_attempt(&self, request: RequestId, copy: &Object) -> Option<Dot> {
+    fn earlier_attempt(&self, (request, by): (RequestId, i64), copy: &Object) -> Option<Dot> {
         let made = |holder, request| self.made.get(&(holder, request)).copied();
         let mut shards = copy.metadata.counter().into_iter().flat_map(|counter| &counter.shards);
         let in_shard = shards.find_map(|(&actor, shard)| {
-            let counter = made(Holder::Shard(actor), request)?;
+            let counter = made(Holder::Shard(actor), with_amount(request, by))?;
             (counter <= shard.version()).then_some(Dot { actor, counter })
         });
         let in_sibling = |&actor: &Actor| {
@@ -101,6 +101,13 @@ impl Additions {
         };
         in_shard.or_else(|| copy.clock().upto().keys().find_map(in_sibling))
     }
+}
+
+/// The ID that a shard stores for an add. A request that reuses an ID with another increment is a new one.
+fn with_amount(request: RequestId, by: i64) -> RequestId {
+    // An odd multiplier spreads small increments over all bits, so they cannot cancel a sequence number.
+    const SPREAD: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
+    RequestId(request.0 ^ (by as u128).wrapping_mul(SPREAD))
 }
 
 /// The request ID of a sibling that sums several adds. Equal values of one request are shown as one, so if
@@ -128,7 +135,7 @@ impl Object {
         let counter = self.metadata.counter_mut();
         let ends_ms = counter.after_opening(intent.record.ends_ms.unwrap_or(NEVER));
         let window = window.unwrap_or(Window { ends_ms, opened_ms: counter.opened_ms });
-        counter.add(dot, by, intent.record.request, window);
+        counter.add(dot, by, with_amount(intent.record.request, by), window);
         self.clock.advance(dot);
         Ok(Coordinated { object: self, dot, ceiling })
     }

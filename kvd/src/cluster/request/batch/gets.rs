@@ -210,7 +210,8 @@ impl Reader {
         }
         let sealer = &self.cluster.sealer;
         let visible = shown::visible(key, object, now_ms);
-        let sibling = |it| Ok(shown::sibling(sealer, key, it, value::prove(key, &it.record)?));
+        let sibling =
+            |it| Ok(shown::sibling((&self.node, sealer), key, it, value::prove(key, &it.record)?));
         let siblings = visible.iter().map(sibling).collect::<Result<_, Failure>>()?;
         let context = sealer.seal_seen(key, &object.context(self.purpose.scope(now_ms)));
         Ok(GetReply { siblings, context, ..GetReply::default() })

@@ -221,6 +221,7 @@ pub(super) fn sibling(cluster: &Cluster, key: &Key, register: &Register) -> Opti
         size: record.value.as_ref().map_or(0, Value::length) as u64,
         revision: name.counter.0,
         is_counter: false,
+        is_from_put: false,
     })
 }
 

@@ -2,7 +2,7 @@
 
 use super::super::{register, shown, value};
 use super::LIMIT_MAX;
-use crate::cluster::node::Cluster;
+use crate::cluster::node::{Cluster, Node};
 use crate::dynamo::key::{Key, token};
 use crate::dynamo::layout::Keyspace;
 use crate::dynamo::node::{KeyspaceId, Uid};
@@ -106,7 +106,7 @@ impl Found {
     /// The page, with where the next one begins.
     pub(super) fn reply(
         mut self,
-        (cluster, keyspace): (&Cluster, &Keyspace),
+        (node, cluster, keyspace): (&Node, &Cluster, &Keyspace),
         heard: &Heard,
         next: Option<Place>,
     ) -> Result<ScanReply, Failure> {
@@ -122,7 +122,7 @@ impl Found {
                     true => Bytes::new(),
                     false => value::prove(&key, &it.record)?,
                 };
-                Ok(shown::sibling(&cluster.sealer, &key, it, value))
+                Ok(shown::sibling((node, &cluster.sealer), &key, it, value))
             });
             let siblings = siblings.collect::<Result<_, Failure>>();
             let context = object.context(Scope::VisibleAt(self.now_ms));

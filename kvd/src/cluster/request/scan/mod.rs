@@ -81,7 +81,8 @@ async fn page(
     let half = started + deadline.saturating_duration_since(started) / 2;
     let turn = tokio::time::timeout_at(half.into(), scans.making.acquire()).await;
     let _turn = turn.map_err(|_| errors::overloaded("too many scans wait for their turn"))?;
-    let cluster = scans.node.cluster()?;
+    let node = Arc::clone(&scans.node);
+    let cluster = node.cluster()?;
     let keyspace = cluster.keyspace(&request.keyspace)?.clone();
     let found = Found {
         keyspace: keyspace.id(),
@@ -135,7 +136,7 @@ async fn page(
         }
     };
     let bytes = found.bytes;
-    let reply = move || found.reply((&cluster, &keyspace), &heard, next);
+    let reply = move || found.reply((&node, &cluster, &keyspace), &heard, next);
     value::within(deadline, bytes, reply).await?
 }
 
