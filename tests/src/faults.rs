@@ -250,7 +250,12 @@ impl Shim {
 
     /// The wall clock is so many days ahead; negative: behind.
     pub fn clock_ahead(&self, days: i64) -> Environment {
-        self.with("KVD_SHIM_CLOCK_S", (days * 24 * 60 * 60).to_string())
+        self.clock_ahead_seconds(days * 24 * 60 * 60)
+    }
+
+    /// The wall clock is this many seconds ahead, or behind if the number is negative.
+    pub fn clock_ahead_seconds(&self, seconds: i64) -> Environment {
+        self.with("KVD_SHIM_CLOCK_S", seconds.to_string())
     }
 
     fn with(&self, name: &'static str, value: String) -> Environment {

@@ -9,8 +9,8 @@ use proto::client::Client;
 use proto::error::detail;
 use proto::v1::{
     ApplyPlanRequest, Change, ErrorCode, GetClusterRequest, GetLayoutRequest, GetRequest,
-    LayoutView, MakePlanRequest, NewMember, Op, OpState, OpsAction, OpsRequest, Plan, PutRequest,
-    RemoveNode, ReplaceNode, SetKeyspace, SetNode, change,
+    HintAction, HintsRequest, LayoutView, MakePlanRequest, NewMember, Op, OpState, OpsAction,
+    OpsRequest, Plan, PutRequest, RemoveNode, ReplaceNode, SetKeyspace, SetNode, change,
 };
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -283,6 +283,33 @@ pub fn wait_until_all_up(cluster: &Cluster) {
     let names = names(cluster);
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
     (0..cluster.nodes.len()).for_each(|via| cluster.wait_until_up(via, &names));
+}
+
+/// Waits until every node uses the highest protocol level that any member announces.
+pub fn wait_until_level_active(cluster: &Cluster) {
+    for client in (0..cluster.nodes.len()).map(|via| cluster.client(via)) {
+        eventually("the protocol level to be activated", || {
+            let request = GetClusterRequest::default();
+            let view = cluster.block_on(async { client.admin().get_cluster(request).await });
+            let view = view.ok()?.into_inner();
+            let highest = view.nodes.iter().map(|node| node.protocol_level).max()?;
+            (highest > 0 && view.protocol_level == highest).then_some(())
+        });
+    }
+}
+
+/// Waits until all nodes are up and have delivered their hints.
+pub fn wait_until_healed(cluster: &Cluster) {
+    wait_until_all_up(cluster);
+    let client = cluster.client(0);
+    eventually("all hints to be delivered", || {
+        let request = HintsRequest { action: HintAction::List.into(), ..Default::default() };
+        let reply = cluster.block_on(async { client.admin().hints(request).await });
+        let is_done = |node: &proto::v1::NodeHints| {
+            node.error.is_empty() && node.hints.iter().all(|hint| hint.keys == 0)
+        };
+        reply.ok()?.into_inner().nodes.iter().all(is_done).then_some(())
+    });
 }
 
 /// What a node weighs; 0: it is no member.

@@ -1,0 +1,227 @@
+//! Contexts and stored clocks stay small, and never at the cost of safety.
+
+use crate::fixture::{BLIND, Key, Reply, configure, create, kill_replicas, now_ms, ready, start};
+use crate::size;
+use std::path::PathBuf;
+use tests::eventually;
+use tests::process::{Cluster, Node, ok};
+use tests::topology::{wait_until_all_up, wait_until_healed, wait_until_level_active};
+
+/// A clock with more entries than this is due for retirement.
+const CLOCK_ENTRIES_MAX: usize = 12;
+
+fn wait_for_retirement(cluster: &Cluster, key: &Key) {
+    eventually(&format!("the stored clock of {} to shrink", key.name), || {
+        (key.clock_entries(cluster) <= CLOCK_ENTRIES_MAX).then_some(())
+    });
+}
+
+fn crash_all(cluster: &mut Cluster) {
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    std::thread::scope(|scope| {
+        cluster.nodes.iter_mut().for_each(|node| _ = scope.spawn(|| node.start()));
+    });
+    wait_until_all_up(cluster);
+}
+
+#[test]
+fn chained_puts_keep_a_small_context() {
+    let cluster = start(4);
+    let key = Key::new(&cluster, "default", "chain");
+    let puts = size(400, 100_000);
+    let mut last = key.put(0, "0", &[BLIND]);
+    for put in 1..=puts {
+        // The first half goes through one node, and the second through all in turn.
+        let via = if put < puts / 2 { 0 } else { put % 4 };
+        last = key.put(via, &put.to_string(), &[last.context()]).expect_small_context();
+    }
+    assert_eq!(key.get_all(1).expect_small_context().values(), [puts.to_string()]);
+    assert!(key.clock_entries(&cluster) <= CLOCK_ENTRIES_MAX);
+    key.delete(2, &[last.context()]).expect_small_context();
+    key.get_all(3).expect(404);
+}
+
+#[test]
+fn chained_puts_never_cover_a_concurrent_value() {
+    let cluster = start(3);
+    for other in [0, 1] {
+        let key = Key::new(&cluster, "default", &format!("chain-{other}"));
+        let mut last = key.put(0, "first", &[BLIND]);
+        key.put_all(other, "unseen", &[BLIND]);
+        for put in 1..=200 {
+            last = key.put(0, &put.to_string(), &[last.context()]).expect_small_headers();
+        }
+        assert_eq!(key.get_all(2).values(), ["200", "unseen"]);
+        key.delete(2, &[last.context()]);
+        assert_eq!(key.get_all(2).values(), ["unseen"]);
+    }
+}
+
+#[test]
+fn writes_at_fallbacks_keep_small_headers_and_leave_a_small_clock() {
+    let mut cluster = start(5);
+    // The same name has the same replicas in both keyspaces.
+    create(&cluster, "other", "");
+    let [chained, replaced] = ["default", "other"].map(|it| Key::new(&cluster, it, "k"));
+    let first = chained.put_all(0, "0", &[]);
+    let (replicas, fallbacks) = kill_replicas(&mut cluster, &chained);
+    let (puts, mut last) = (size(300, 10_000), None::<Reply>);
+    for put in 1..=puts {
+        let (via, value) = (fallbacks[put % 2], put.to_string());
+        let context = last.as_ref().unwrap_or(&first).context();
+        last = Some(chained.put(via, &value, &[context]).expect_small_headers());
+        replaced.put(via, &value, &[]).expect_small_headers();
+    }
+    replicas.iter().for_each(|at| cluster.nodes[*at].start());
+    wait_until_healed(&cluster);
+    for key in [&chained, &replaced] {
+        assert_eq!(key.get_all(0).expect_small_context().values(), [puts.to_string()]);
+        wait_for_retirement(&cluster, key);
+    }
+    chained.delete(0, &[first.context()]);
+    assert_eq!(chained.get_all(1).values(), [puts.to_string()]);
+    chained.delete(0, &[last.unwrap().context()]);
+    chained.get_all(1).expect(404);
+}
+
+/// Each crash gives each replica a new actor for each key.
+#[test]
+fn crashes_leave_small_contexts_clocks_and_counters() {
+    let mut cluster = ready(Cluster::start_with(3, |node| {
+        configure(node);
+        node.env.push(("KVD_GC_AFTER", "off".into()));
+    }));
+    create(&cluster, "strict", "--mode strict");
+    let [value, idle, counter] = ["value", "idle", "n"].map(|it| Key::new(&cluster, "strict", it));
+    let crashes = size(8, 500);
+    let mut last = value.put(0, "first", &[]);
+    let mut sum = 0;
+    let mut write_at_every_node = |last: &mut Reply| {
+        for via in 0..3 {
+            sum += 1;
+            assert_eq!(counter.add(via, 1, &[]).expect_small_headers().sum(), sum);
+            *last = value.put(via, &sum.to_string(), &[last.context()]).expect_small_headers();
+            idle.put(via, "idle", &[]).expect_small_headers();
+        }
+        assert_eq!(value.get(0).expect_small_headers().sum(), sum);
+        assert_eq!(counter.get(0).expect_small_headers().sum(), sum);
+    };
+    for _ in 1..crashes {
+        crash_all(&mut cluster);
+        write_at_every_node(&mut last);
+    }
+    assert!(value.clock_entries(&cluster) > CLOCK_ENTRIES_MAX, "the crashes added no actors");
+    let (old_value, old_counter) = (value.get_all(0), counter.get_all(0));
+
+    cluster.nodes.iter_mut().for_each(configure); // turns garbage collection on
+    crash_all(&mut cluster);
+    write_at_every_node(&mut last);
+    let total = 3 * crashes;
+    let old_idle = idle.get_all(0);
+    for key in [&value, &idle, &counter] {
+        wait_for_retirement(&cluster, key);
+        key.get_all(1).expect_small_context();
+    }
+    assert_eq!([value.get_all(2).sum(), counter.get_all(2).sum()], [total, total]);
+
+    // Contexts from before the retirement still cover what they saw, and nothing else.
+    value.delete(1, &[old_value.context()]).expect_small_context();
+    assert_eq!(value.get_all(2).sum(), total);
+    idle.delete(1, &[old_idle.context()]).expect_small_context();
+    idle.get_all(2).expect(404);
+    wait_for_retirement(&cluster, &value);
+
+    let reset = counter.send(1, ("DELETE", ""), &[old_counter.context()], b"");
+    match reset.status() {
+        204 => assert_eq!(counter.get_all(2).sum(), 3),
+        _ => {
+            assert_eq!(reset.expect(412).0.json()["outcome"], "not_applied");
+            assert_eq!(counter.get_all(2).sum(), total);
+        }
+    }
+    let current = counter.get_all(0);
+    counter.add(1, 7, &[]).expect(200).expect_small_context();
+    counter.delete(2, &[current.context()]);
+    assert_eq!(counter.get_all(0).sum(), 7);
+}
+
+#[test]
+fn no_actor_is_retired_while_a_replica_with_an_old_value_is_away() {
+    let mut cluster = start(3);
+    let [replaced, deleted] = ["replaced", "deleted"].map(|it| Key::new(&cluster, "default", it));
+    let keys = [&replaced, &deleted];
+    keys.iter().for_each(|key| _ = key.put_all(2, "old", &[]));
+    cluster.nodes[2].kill();
+    for _ in 0..7 {
+        cluster.nodes[..2].iter_mut().for_each(Node::kill);
+        cluster.nodes[..2].iter_mut().for_each(Node::start);
+        for via in 0..2 {
+            cluster.wait_until_up(via, &["n1", "n2"]);
+            keys.iter().for_each(|key| _ = key.put(via, "new", &[]));
+        }
+    }
+    deleted.delete(0, &[]);
+    // Without the hints, only the clocks of n1 and n2 show that the copies on n3 are obsolete.
+    for holder in ["n1", "n2"] {
+        ok(cluster.kvctl(&["hints", "drop", "--for", "n3", "--node", holder, "--yes"]));
+    }
+    let until_ms = now_ms() + 4000; // four times --gc-after
+    eventually("garbage collection to have had its chance", || {
+        let clock = cluster.copy(0, "n1", b"replaced").clock;
+        assert!(clock.split_whitespace().count() > CLOCK_ENTRIES_MAX, "{clock}");
+        (now_ms() > until_ms).then_some(())
+    });
+
+    cluster.nodes[2].start();
+    wait_until_healed(&cluster);
+    ok(cluster.kvctl(&["repair", "start"]));
+    wait_for_retirement(&cluster, &replaced);
+    assert_eq!(replaced.get_all(2).values(), ["new"]);
+    deleted.get_all(2).expect(404);
+}
+
+/// `KVD_OLD` names the `kvd` of a release with counters. Without it, this build stands in for one
+/// at protocol level 2.
+#[test]
+fn keys_that_grew_at_a_fallback_before_an_upgrade_are_writable_after_it() {
+    let old = std::env::var_os("KVD_OLD").filter(|path| !path.is_empty()).map(PathBuf::from);
+    let mut cluster = Cluster::start_with(2, |node| {
+        node.program.clone_from(&old);
+        node.env.push(("KVD_PROTOCOL_LEVEL_MAX", "2".into()));
+    });
+    let keys = ["put", "deleted", "counter"].map(|keyspace| {
+        create(&cluster, keyspace, "--n 1");
+        Key::new(&cluster, keyspace, "k")
+    });
+    let [put, deleted, counter] = &keys;
+    let (replicas, fallbacks) = kill_replicas(&mut cluster, put);
+    // An older release refuses these writes at some point, which is what leaves the keys stuck.
+    for key in [put, deleted] {
+        for _ in 0..size(200, 4200) {
+            key.send(fallbacks[0], ("PUT", ""), &[], b"old");
+        }
+    }
+    let adds = (0..140).filter(|_| counter.add(fallbacks[0], 1, &[]).status() == 200).count();
+    cluster.nodes[replicas[0]].start();
+    wait_until_healed(&cluster);
+    let old_read = put.get(0);
+
+    for node in &mut cluster.nodes {
+        assert!(node.stop().success());
+        (node.program, node.env) = (None, Vec::new());
+        configure(node);
+        node.start();
+    }
+    wait_until_all_up(&cluster);
+    wait_until_level_active(&cluster);
+    assert_eq!(put.get(0).expect_small_context().values(), old_read.values());
+    put.put(0, "new", &[]).expect_small_context();
+    assert_eq!(put.get(1).values(), ["new"]);
+    deleted.delete(0, &[]).expect_small_context();
+    deleted.get(1).expect(404);
+    assert_eq!(counter.add(0, 1, &[]).expect_small_context().sum(), adds as i64 + 1);
+    assert_eq!(counter.get(1).sum(), adds as i64 + 1);
+    for key in [put, counter] {
+        wait_for_retirement(&cluster, key);
+    }
+}

@@ -1,0 +1,263 @@
+//! Clusters and keys for these tests, with one short method for each request.
+
+use proto::v1::{GetRequest, LocateRequest, Sibling};
+use std::time::SystemTime;
+use tests::eventually;
+use tests::http::{Answer, ask};
+use tests::net::Net;
+use tests::process::{Cluster, Node, ok, text};
+use tests::topology::{wait_until_all_up, wait_until_healed, wait_until_level_active};
+
+/// The default `proxy_buffer_size` of nginx. A response with larger headers becomes a 502.
+const HEADER_BYTES_MAX: usize = 4096;
+
+/// The documented bound for the context of a key with one value.
+const CONTEXT_CHARS_MAX: usize = 512;
+
+/// A keyspace in which a single replica serves every request, even if it is isolated.
+pub(crate) const LOCAL: &str = "--mode strict --r 1 --w 1";
+
+/// The header of a write that has seen nothing.
+pub(crate) const BLIND: (&str, &str) = ("kvd-context", "kvc1.");
+
+pub(crate) const HOUR_MS: u64 = 3_600_000;
+
+/// Collects garbage within seconds, so that it happens during the tests.
+pub(crate) fn configure(node: &mut Node) {
+    node.env.push(("KVD_GC_AFTER", "1s".into()));
+    node.env.push(("KVD_CONNECTS_PER_SECOND_MAX", "1000000".into()));
+}
+
+pub(crate) fn start(nodes: usize) -> Cluster {
+    ready(Cluster::start_with(nodes, configure))
+}
+
+pub(crate) fn start_in(net: &Net, nodes: usize) -> Cluster {
+    ready(net.cluster_with(nodes, configure))
+}
+
+pub(crate) fn ready(cluster: Cluster) -> Cluster {
+    wait_until_all_up(&cluster);
+    wait_until_level_active(&cluster);
+    cluster
+}
+
+/// Creates a keyspace with the given `kvctl` flags, and waits until all nodes serve it.
+pub(crate) fn create(cluster: &Cluster, keyspace: &str, flags: &str) {
+    let flags: Vec<String> = flags.split_whitespace().map(str::to_owned).collect();
+    ok(cluster.kvctl(&["keyspaces", "create", keyspace]).args_of(&flags));
+    ok(cluster.kvctl(&["check", "--require", "no-ops", "--wait"]));
+}
+
+/// Cuts n3 off from n1 and n2, and waits until both sides have noticed.
+pub(crate) fn isolate_n3(net: &Net, cluster: &Cluster) {
+    net.split(&[0, 1], &[2]);
+    cluster.wait_until_up(0, &["n1", "n2"]);
+    cluster.wait_until_up(2, &["n3"]);
+}
+
+/// Kills the key's replicas, and waits until the fallbacks have noticed. Returns both groups.
+pub(crate) fn kill_replicas(cluster: &mut Cluster, key: &Key) -> (Vec<usize>, Vec<usize>) {
+    let (replicas, fallbacks) = key.locate(cluster);
+    replicas.iter().for_each(|at| cluster.nodes[*at].kill());
+    let up: Vec<&str> = fallbacks.iter().map(|at| &cluster.nodes[*at].name[..]).collect();
+    fallbacks.iter().for_each(|at| cluster.wait_until_up(*at, &up));
+    (replicas, fallbacks)
+}
+
+pub(crate) fn heal(net: &Net, cluster: &Cluster) {
+    net.heal();
+    wait_until_healed(cluster);
+}
+
+pub(crate) fn now_ms() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64
+}
+
+pub(crate) fn wait_until_past(time_ms: u64) {
+    eventually("an expiry time to pass", || (now_ms() > time_ms).then_some(()));
+}
+
+/// Runs two requests at the same time.
+pub(crate) fn race<A: Send, B>(
+    one: impl FnOnce() -> A + Send,
+    other: impl FnOnce() -> B,
+) -> (A, B) {
+    let barrier = std::sync::Barrier::new(2);
+    std::thread::scope(|scope| {
+        let one = scope.spawn(|| {
+            barrier.wait();
+            one()
+        });
+        barrier.wait();
+        let other = other();
+        (one.join().unwrap(), other)
+    })
+}
+
+/// A response, with accessors that fail the test if it is of another kind.
+#[derive(Debug)]
+pub(crate) struct Reply(pub(crate) Answer);
+
+impl Reply {
+    pub(crate) fn status(&self) -> u16 {
+        self.0.status
+    }
+
+    #[track_caller]
+    pub(crate) fn expect(self, status: u16) -> Self {
+        assert_eq!(self.status(), status, "{}", text(&self.0.body));
+        self
+    }
+
+    #[track_caller]
+    pub(crate) fn value(&self) -> String {
+        assert_eq!(self.status(), 200, "{}", text(&self.0.body));
+        text(&self.0.body)
+    }
+
+    #[track_caller]
+    pub(crate) fn sum(&self) -> i64 {
+        self.value().parse().unwrap()
+    }
+
+    /// The sorted values in the response to a get.
+    #[track_caller]
+    pub(crate) fn values(&self) -> Vec<String> {
+        use base64::{Engine, engine::general_purpose::STANDARD};
+        let decode = |it: &serde_json::Value| {
+            text(&STANDARD.decode(it["value_b64"].as_str().unwrap()).unwrap())
+        };
+        let mut values = match self.status() {
+            404 => Vec::new(),
+            409 => self.0.json()["values"].as_array().unwrap().iter().map(decode).collect(),
+            _ => vec![self.value()],
+        };
+        values.sort();
+        values
+    }
+
+    /// The expiry time of the only value, or `None` if it never expires.
+    #[track_caller]
+    pub(crate) fn expiry_ms(&self) -> Option<u64> {
+        self.value();
+        self.0.header("kvd-expires-at-ms").parse().ok()
+    }
+
+    /// The header that passes this response's context to a write.
+    pub(crate) fn context(&self) -> (&'static str, &str) {
+        ("kvd-context", self.0.header("kvd-context"))
+    }
+
+    #[track_caller]
+    pub(crate) fn expect_small_context(self) -> Self {
+        let chars = self.context().1.len();
+        assert!(chars < CONTEXT_CHARS_MAX, "the context has {chars} characters");
+        self
+    }
+
+    #[track_caller]
+    pub(crate) fn expect_small_headers(self) -> Self {
+        let lines = self.0.headers.iter().map(|(name, value)| name.len() + value.len() + 4);
+        let bytes = lines.sum::<usize>() + "HTTP/1.1 503 Service Unavailable\r\n\r\n".len();
+        assert!(bytes < HEADER_BYTES_MAX, "the response has {bytes} bytes of headers");
+        self
+    }
+}
+
+type Headers<'a> = &'a [(&'a str, &'a str)];
+
+/// One key. The first argument of each request is the position of the node that receives it.
+pub(crate) struct Key {
+    pub(crate) keyspace: String,
+    pub(crate) name: String,
+    addresses: Vec<String>,
+}
+
+impl Key {
+    pub(crate) fn new(cluster: &Cluster, keyspace: &str, name: &str) -> Self {
+        let addresses = cluster.nodes.iter().map(|node| node.address.clone()).collect();
+        Self { keyspace: keyspace.into(), name: name.into(), addresses }
+    }
+
+    /// The positions of the key's replicas, and of the other nodes.
+    pub(crate) fn locate(&self, cluster: &Cluster) -> (Vec<usize>, Vec<usize>) {
+        let request =
+            LocateRequest { keyspace: self.keyspace.clone(), key: self.name.clone().into() };
+        let client = cluster.client(0);
+        let reply = cluster.block_on(async { client.admin().locate(request).await });
+        let preference = reply.unwrap().into_inner().preference;
+        let is_replica = |at: &usize| {
+            preference.iter().any(|it| it.node == cluster.nodes[*at].name && !it.fallback)
+        };
+        (0..cluster.nodes.len()).partition(is_replica)
+    }
+
+    /// Sends any request. Its timeout is long unless `query` sets one.
+    pub(crate) fn send(
+        &self,
+        via: usize,
+        (method, query): (&str, &str),
+        headers: Headers,
+        body: &[u8],
+    ) -> Reply {
+        let timeout = Some("timeout=30s").filter(|_| !query.contains("timeout="));
+        let query: Vec<&str> = query.split_terminator('&').chain(timeout).collect();
+        let path = format!("/v1/kv/{}/{}?{}", self.keyspace, self.name, query.join("&"));
+        Reply(ask(&self.addresses[via], (method, &path), headers, body))
+    }
+
+    pub(crate) fn get(&self, via: usize) -> Reply {
+        self.send(via, ("GET", ""), &[], b"")
+    }
+
+    /// Reads all three replicas.
+    pub(crate) fn get_all(&self, via: usize) -> Reply {
+        self.send(via, ("GET", "r=3"), &[], b"")
+    }
+
+    #[track_caller]
+    pub(crate) fn put(&self, via: usize, value: &str, headers: Headers) -> Reply {
+        self.send(via, ("PUT", ""), headers, value.as_bytes()).expect(204)
+    }
+
+    /// Writes to all three replicas.
+    #[track_caller]
+    pub(crate) fn put_all(&self, via: usize, value: &str, headers: Headers) -> Reply {
+        self.send(via, ("PUT", "w=3"), headers, value.as_bytes()).expect(204)
+    }
+
+    #[track_caller]
+    pub(crate) fn delete(&self, via: usize, headers: Headers) -> Reply {
+        self.send(via, ("DELETE", ""), headers, b"").expect(204)
+    }
+
+    pub(crate) fn add(&self, via: usize, by: i64, headers: Headers) -> Reply {
+        self.send(via, ("POST", &format!("add={by}")), headers, b"")
+    }
+
+    pub(crate) fn touch(&self, via: usize, ttl: &str) -> Reply {
+        self.send(via, ("PATCH", ""), &[("kvd-ttl", ttl)], b"")
+    }
+
+    /// The values as gRPC reports them.
+    pub(crate) fn siblings(&self, cluster: &Cluster) -> Vec<Sibling> {
+        let (keyspace, key) = (self.keyspace.clone(), self.name.clone().into());
+        let request = GetRequest { keyspace, key, timeout_ms: 30_000, ..GetRequest::default() };
+        let client = cluster.client(0);
+        cluster.block_on(async { client.kv().get(request).await }).unwrap().into_inner().siblings
+    }
+
+    /// The number of entries in the largest clock that any node stores for the key.
+    pub(crate) fn clock_entries(&self, cluster: &Cluster) -> usize {
+        let entries = |node: &Node| {
+            let copy = cluster.copy_in(&self.keyspace, 0, &node.name, self.name.as_bytes());
+            copy.clock.split_whitespace().count()
+        };
+        cluster.nodes.iter().map(entries).max().unwrap()
+    }
+}
+
+pub(crate) fn ttl(ttl: &str) -> (&'static str, &str) {
+    ("kvd-ttl", ttl)
+}

@@ -1,0 +1,76 @@
+//! Debian's nginx as a load balancer for a cluster, with every proxy setting at its default.
+
+use std::fs;
+use std::net::TcpStream;
+use std::os::unix::process::CommandExt;
+use std::process::{Child, Command, Stdio};
+use tempfile::TempDir;
+use tests::eventually;
+use tests::process::{Cluster, free_address};
+
+const PROGRAM: &str = "/usr/sbin/nginx";
+
+/// The user and group `nobody`.
+const NOBODY: u32 = 65534;
+
+/// A response header with the number of bytes that nginx sent in each of its attempts.
+pub(crate) const ATTEMPTS_HEADER: &str = "x-upstream-bytes-sent";
+
+pub(crate) struct Nginx {
+    pub(crate) address: String,
+    child: Child,
+    prefix: TempDir,
+}
+
+impl Nginx {
+    /// Reports a missing nginx as `tests::faults::need` does.
+    pub(crate) fn start(cluster: &Cluster) -> Option<Self> {
+        tests::faults::need(PROGRAM)?;
+        let (prefix, address) = (TempDir::new().unwrap(), free_address());
+        let servers: String =
+            cluster.nodes.iter().map(|node| format!("server {}; ", node.address)).collect();
+        let paths = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
+            .map(|module| format!("{module}_temp_path {module}; "))
+            .concat();
+        // A single process, so that killing it leaves no workers behind.
+        let config = format!(
+            "daemon off; master_process off; pid nginx.pid; error_log error.log;
+            events {{}}
+            http {{
+                access_log off; gzip on; {paths}
+                upstream kvd {{ {servers} }}
+                server {{
+                    listen {address};
+                    add_header {ATTEMPTS_HEADER} $upstream_bytes_sent always;
+                    location / {{ proxy_pass http://kvd; }}
+                }}
+            }}"
+        );
+        fs::write(prefix.path().join("nginx.conf"), config).unwrap();
+        let mut command = Command::new(PROGRAM);
+        command.arg("-p").arg(prefix.path()).args(["-c", "nginx.conf"]).stdin(Stdio::null());
+        if rustix::process::geteuid().is_root() {
+            for path in [prefix.path().to_owned(), prefix.path().join("nginx.conf")] {
+                std::os::unix::fs::chown(path, Some(NOBODY), Some(NOBODY)).unwrap();
+            }
+            command.uid(NOBODY).gid(NOBODY);
+        }
+        let mut nginx = Self { address, child: command.spawn().unwrap(), prefix };
+        eventually("nginx to listen", || {
+            assert!(nginx.child.try_wait().unwrap().is_none(), "nginx exited: {}", nginx.log());
+            TcpStream::connect(&nginx.address).ok()
+        });
+        Some(nginx)
+    }
+
+    pub(crate) fn log(&self) -> String {
+        fs::read_to_string(self.prefix.path().join("error.log")).unwrap_or_default()
+    }
+}
+
+impl Drop for Nginx {
+    fn drop(&mut self) {
+        let _ = self.child.kill(); // it may have exited
+        let _ = self.child.wait();
+    }
+}

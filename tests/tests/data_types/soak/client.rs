@@ -1,0 +1,77 @@
+//! Requests through nginx, and what their responses prove.
+
+use crate::fixture::{Reply, now_ms};
+use crate::nginx::ATTEMPTS_HEADER;
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use tests::http::ask;
+use tests::random_bytes;
+
+/// The pause before each request. It limits the load, and synchronizes nothing.
+const THINK_TIME: Duration = Duration::from_millis(15);
+
+pub(super) struct Client {
+    address: String,
+    until_ms: AtomicU64,
+    statuses: Mutex<BTreeMap<u16, usize>>,
+}
+
+#[derive(Debug)]
+pub(super) struct Exchange {
+    pub(super) sent_ms: u64,
+    pub(super) answered_ms: u64,
+    /// The response, unless the cluster was unavailable.
+    pub(super) reply: Option<Reply>,
+    /// Whether an attempt without a definite response may have reached a node. This includes the
+    /// first attempt of a put or delete that nginx has repeated.
+    pub(super) is_in_doubt: bool,
+}
+
+impl Exchange {
+    pub(super) fn status(&self) -> Option<u16> {
+        self.reply.as_ref().map(Reply::status)
+    }
+}
+
+impl Client {
+    pub(super) fn new(address: &str, until_ms: u64) -> Self {
+        Self { address: address.into(), until_ms: until_ms.into(), statuses: Mutex::default() }
+    }
+
+    pub(super) fn is_over(&self) -> bool {
+        now_ms() >= self.until_ms.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn stop(&self) {
+        self.until_ms.store(0, Ordering::Relaxed);
+    }
+
+    pub(super) fn statuses(&self) -> BTreeMap<u16, usize> {
+        self.statuses.lock().unwrap().clone()
+    }
+
+    /// Sends a request once. `path` starts with the keyspace.
+    pub(super) fn send(
+        &self,
+        (method, path): (&str, &str),
+        headers: &[(&str, &str)],
+        body: &str,
+    ) -> Exchange {
+        std::thread::sleep(THINK_TIME);
+        let id: String = random_bytes(16).iter().map(|byte| format!("{byte:02x}")).collect();
+        let headers = [headers, &[("kvd-request-id", &id)]].concat();
+        let (path, sent_ms) = (format!("/v1/kv/{path}"), now_ms());
+        let answer = ask(&self.address, (method, &path), &headers, body.as_bytes());
+        let answered_ms = now_ms();
+        *self.statuses.lock().unwrap().entry(answer.status).or_default() += 1;
+
+        let attempts = answer.header(ATTEMPTS_HEADER).split(", ");
+        let delivered = attempts.filter(|bytes| bytes.parse().is_ok_and(|it: u64| it > 0)).count();
+        let is_in_doubt = delivered > usize::from(!matches!(answer.status, 502 | 504));
+        let is_definite = !matches!(answer.status, 429 | 502 | 503 | 504);
+        let reply = Some(Reply(answer).expect_small_headers()).filter(|_| is_definite);
+        Exchange { sent_ms, answered_ms, reply, is_in_doubt }
+    }
+}

@@ -1,0 +1,132 @@
+//! A fixed-window rate limiter whose clients share one key. The history is checked at the end.
+
+use super::client::{Client, Exchange};
+use crate::fixture::ttl;
+use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
+
+const WINDOW: &str = "1s";
+const WINDOW_MS: u64 = 1000;
+
+/// How long an add with an unknown outcome can matter: its deadline, and then its own window and
+/// the one that this window merges with.
+const DOUBT_MS: u64 = 2000 + 2 * WINDOW_MS;
+
+/// How late a linearizable window may end: N + 2 seconds after the restart of a replica and a new
+/// TTL, for each of the key's replicas.
+const EXPIRY_DELAY_MS: u64 = 3 * (5000 + WINDOW_MS);
+
+/// An add, followed by the get with which a limiter finds out when the window ends.
+pub(super) struct Call {
+    add: Exchange,
+    get: Exchange,
+}
+
+pub(super) fn run(client: &Client, keyspace: &str) -> Vec<Call> {
+    let mut calls = Vec::new();
+    while !client.is_over() {
+        let add = client.send(("POST", &format!("{keyspace}/user?add=1")), &[ttl(WINDOW)], "");
+        calls.push(Call { add, get: client.send(("GET", &format!("{keyspace}/user")), &[], "") });
+    }
+    calls
+}
+
+/// An add that may have been applied at some time in this interval.
+struct Add {
+    from_ms: u64,
+    to_ms: u64,
+    is_acknowledged: bool,
+}
+
+/// The adds of all clients, sorted by the time they were sent.
+struct Adds {
+    sorted: Vec<Add>,
+    longest_ms: u64,
+}
+
+impl Adds {
+    fn of(clients: &[Vec<Call>]) -> Self {
+        let adds = clients.iter().flatten().map(|call| &call.add);
+        let add = |add: &Exchange| Add {
+            from_ms: add.sent_ms,
+            to_ms: add.answered_ms + if add.is_in_doubt { DOUBT_MS } else { 0 },
+            is_acknowledged: add.reply.is_some(),
+        };
+        let mut sorted: Vec<Add> =
+            adds.filter(|add| add.reply.is_some() || add.is_in_doubt).map(add).collect();
+        sorted.sort_by_key(|add| add.from_ms);
+        let longest_ms = sorted.iter().map(|add| add.to_ms - add.from_ms).max().unwrap();
+        Self { sorted, longest_ms }
+    }
+
+    fn overlapping(&self, times_ms: RangeInclusive<u64>) -> impl Iterator<Item = &Add> {
+        let (from_ms, to_ms) = times_ms.into_inner();
+        let first = self.sorted.partition_point(|add| add.from_ms + self.longest_ms < from_ms);
+        let sent = self.sorted[first..].iter().take_while(move |add| add.from_ms <= to_ms);
+        sent.filter(move |add| add.to_ms >= from_ms)
+    }
+
+    /// The highest sum at `now_ms` of a window that started no earlier than `start_ms`. The add that
+    /// started it may have missed concurrent adds, whose window then merged with its own.
+    fn at_most(&self, start_ms: u64, now_ms: u64) -> i64 {
+        let creators = self.overlapping(start_ms..=start_ms);
+        let first_ms = creators.map(|add| add.from_ms).min().unwrap_or(start_ms);
+        self.overlapping(first_ms..=now_ms).count() as i64
+    }
+
+    /// The lowest sum at `now_ms` of the window that started at `start_ms`, or `None` if no add can
+    /// have started it.
+    fn at_least(&self, start_ms: u64, now_ms: u64) -> Option<i64> {
+        let created_ms = self.overlapping(start_ms..=start_ms).map(|add| add.to_ms).max()?;
+        let is_inside = |add: &&Add| add.from_ms > created_ms && add.to_ms < now_ms;
+        let inside = self.overlapping(created_ms..=now_ms).filter(is_inside);
+        Some(1 + inside.filter(|add| add.is_acknowledged).count() as i64)
+    }
+}
+
+/// Checks every sum and expiry time, and returns a summary.
+pub(super) fn check(clients: &[Vec<Call>], is_linearizable: bool) -> String {
+    let adds = Adds::of(clients);
+    let delay_ms = if is_linearizable { EXPIRY_DELAY_MS } else { 0 };
+    let (mut ends, mut exact, mut reads) = (BTreeSet::new(), 0, 0);
+    for calls in clients {
+        // The end of the last window that this client read, and the last sum that it saw there.
+        let (mut end_ms, mut seen) = (0, 0);
+        for Call { add, get } in calls {
+            if let Some(reply) = &add.reply {
+                let least = if add.answered_ms < end_ms { seen + 1 } else { 1 };
+                let most = adds.at_most(add.sent_ms - WINDOW_MS - delay_ms, add.answered_ms);
+                seen = reply.sum();
+                assert!(
+                    (least..=most).contains(&seen),
+                    "{seen} is not in {least}..={most}: {add:?}"
+                );
+            }
+            let Some(reply) = &get.reply else { continue };
+            if reply.status() == 404 {
+                assert!(get.answered_ms >= end_ms, "the window ended before {end_ms}: {get:?}");
+                continue;
+            }
+            let floor = if get.answered_ms < end_ms { seen } else { 1 };
+            (end_ms, seen) = (reply.expiry_ms().unwrap(), reply.sum());
+            assert!(end_ms + delay_ms >= get.sent_ms, "the window should have ended: {get:?}");
+            let least = adds.at_least(end_ms - WINDOW_MS, get.sent_ms);
+            let least = least.unwrap_or_else(|| panic!("no add started this window: {get:?}"));
+            let (least, most) =
+                (least.max(floor), adds.at_most(end_ms - WINDOW_MS, get.answered_ms));
+            assert!((least..=most).contains(&seen), "{seen} is not in {least}..={most}: {get:?}");
+            ends.insert(end_ms);
+            reads += 1;
+            exact += usize::from(most - least <= 4);
+        }
+    }
+    let acknowledged = adds.sorted.iter().filter(|add| add.is_acknowledged).count();
+    let summary = format!(
+        "{acknowledged} adds acknowledged and {} unknown, {} windows, {reads} reads \
+         ({exact} with bounds at most 4 apart)",
+        adds.sorted.len() - acknowledged,
+        ends.len()
+    );
+    assert!(ends.len() >= 2, "too little happened: {summary}");
+    summary
+}

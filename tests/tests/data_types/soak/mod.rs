@@ -1,0 +1,70 @@
+//! A session store and a rate limiter behind nginx, while nodes are killed and restarted.
+//!
+//! The keyspaces are strict or linearizable, because a sloppy quorum guarantees nothing about an
+//! individual response. The conformance test checks the state that sloppy keyspaces converge to.
+
+mod client;
+mod limiter;
+mod sessions;
+
+use crate::fixture::{create, now_ms, start};
+use crate::nginx::Nginx;
+use client::Client;
+use std::time::Duration;
+use tests::rng::{Rng, seed_of_run};
+use tests::topology::wait_until_healed;
+
+const SESSION_KEYSPACES: [(&str, &str); 3] = [
+    ("sessions", "--mode strict"),
+    ("sessions-bounded", "--mode strict --ttl-max 1m"),
+    ("sessions-newest", "--mode strict --conflicts newest"),
+];
+
+const LIMITER_KEYSPACES: [(&str, &str); 2] =
+    [("limits", "--mode strict"), ("limits-exact", "--mode linearizable")];
+
+/// How long a node stays down, and how long all nodes then stay up. nginx avoids a failed node for
+/// 10 seconds, so a faster cycle would leave it without any.
+const PHASE: Duration = Duration::from_secs(2);
+
+#[test]
+fn sessions_and_rate_limits_keep_their_guarantees_behind_nginx() {
+    let mut cluster = start(5);
+    let Some(nginx) = Nginx::start(&cluster) else { return };
+    for (name, flags) in SESSION_KEYSPACES.iter().chain(&LIMITER_KEYSPACES) {
+        create(&cluster, name, flags);
+    }
+    let seconds = crate::size(15, 600);
+    let client = &Client::new(&nginx.address, now_ms() + seconds * 1000);
+    let (mut rng, mut kills) = (Rng::new(seed_of_run()), 0);
+    let (stores, limiters) = std::thread::scope(|scope| {
+        let stores = SESSION_KEYSPACES.map(|(keyspace, _)| {
+            let rng = Rng::new(rng.bits());
+            scope.spawn(move || sessions::run(client, keyspace, rng))
+        });
+        let limiters = LIMITER_KEYSPACES.map(|(keyspace, _)| {
+            [(); 2].map(|()| scope.spawn(move || limiter::run(client, keyspace)))
+        });
+        while !client.is_over() && !stores.iter().any(|store| store.is_finished()) {
+            let victim = &mut cluster.nodes[rng.below(5)];
+            victim.kill();
+            kills += 1;
+            std::thread::sleep(PHASE);
+            victim.start();
+            std::thread::sleep(PHASE);
+        }
+        client.stop();
+        let stores = stores.map(|store| store.join().unwrap());
+        (stores, limiters.map(|clients| clients.map(|client| client.join().unwrap())))
+    });
+    wait_until_healed(&cluster);
+
+    eprintln!("{seconds} s, {kills} kills, responses by status: {:?}", client.statuses());
+    assert!(!nginx.log().contains("too big header"), "{}", nginx.log());
+    for ((keyspace, _), store) in SESSION_KEYSPACES.iter().zip(stores) {
+        eprintln!("{keyspace}: {}", store.check_after_healing(&cluster, keyspace));
+    }
+    for ((keyspace, flags), calls) in LIMITER_KEYSPACES.iter().zip(limiters) {
+        eprintln!("{keyspace}: {}", limiter::check(&calls, flags.contains("linearizable")));
+    }
+}

@@ -1,0 +1,195 @@
+//! A session store with sliding expiry. Each response is checked as it arrives.
+
+use super::client::{Client, Exchange};
+use crate::fixture::{Key, race, ttl};
+use std::ops::RangeInclusive;
+use tests::process::Cluster;
+use tests::rng::Rng;
+
+const TTL: &str = "1500ms";
+const TTL_MS: u64 = 1500;
+
+/// What one client did in its keyspace.
+#[derive(Default)]
+pub(super) struct Store {
+    sessions: usize,
+    touches: usize,
+    /// Reads that found a session only because it had been touched.
+    extended_reads: usize,
+    expired: usize,
+    /// Sessions that the client gave up because the outcome of a write was unknown.
+    abandoned: usize,
+    signed_out: Vec<String>,
+}
+
+/// What the client knows about a session.
+#[derive(Debug)]
+struct Session {
+    path: String,
+    value: String,
+    context: String,
+    /// The possible expiry times.
+    expiry_ms: RangeInclusive<u64>,
+    /// The latest expiry time that the value could have without a touch.
+    untouched_expiry_ms: u64,
+    /// The earliest expiry time of a touch in doubt, which may still take effect.
+    doubtful_expiry_ms: Option<u64>,
+}
+
+pub(super) fn run(client: &Client, keyspace: &str, mut rng: Rng) -> Store {
+    let mut store = Store::default();
+    while !client.is_over() {
+        store.sessions += 1;
+        store.run_session(client, keyspace, &mut rng);
+        // The most recent sessions would not have expired yet if their deletion were lost.
+        for name in store.signed_out.iter().rev().take(2) {
+            let path = format!("{keyspace}/{name}");
+            for (method, headers) in [("PATCH", &[ttl(TTL)][..]), ("GET", &[])] {
+                let late = client.send((method, &path), headers, "");
+                assert!(matches!(late.status(), None | Some(404)), "{path} is back: {late:?}");
+            }
+        }
+    }
+    store
+}
+
+impl Store {
+    fn run_session(&mut self, client: &Client, keyspace: &str, rng: &mut Rng) {
+        let name = format!("session-{}", self.sessions);
+        let path = format!("{keyspace}/{name}");
+        let touch = || client.send(("PATCH", &path), &[ttl(TTL)], "");
+        let put = |value: &str, context: &str| {
+            client.send(("PUT", &path), &[ttl(TTL), ("kvd-context", context)], value)
+        };
+        let sign_in = put("0", "kvc1.");
+        let Some(mut session) = Session::written(&path, "0", &sign_in) else {
+            self.abandoned += 1;
+            return;
+        };
+        // Some sessions only read and touch, and so outlive their first TTL.
+        let (steps, put_percent) = if rng.percent(30) { (50, 0) } else { (rng.below(10), 40) };
+        for step in 1..=steps {
+            if rng.percent(put_percent) {
+                let value = step.to_string();
+                let (touched, update) = race(touch, || put(&value, &session.context));
+                if update.reply.is_none() || update.is_in_doubt {
+                    self.abandoned += 1;
+                    return;
+                }
+                let earliest_ms = *session.expiry_ms.start();
+                session = Session::written(&path, &value, &update).unwrap();
+                session.note_racing_touch(&touched, earliest_ms);
+            } else {
+                let (one, other) = race(touch, touch);
+                self.touches += session.note_touches(&[one, other]);
+            }
+            if !self.read(client, &mut session) {
+                return;
+            }
+        }
+        if rng.percent(15) {
+            while !client.is_over() && self.read(client, &mut session) {}
+            return;
+        }
+        let context = [("kvd-context", &session.context[..])];
+        let headers = if rng.percent(50) { &context[..] } else { &[] };
+        let (touched, delete) = race(touch, || client.send(("DELETE", &path), headers, ""));
+        assert!(matches!(touched.status(), None | Some(204 | 404)), "{path}: {touched:?}");
+        match delete.reply {
+            Some(reply) => {
+                reply.expect(204);
+                self.signed_out.push(name);
+            }
+            None => self.abandoned += 1,
+        }
+    }
+
+    /// Checks a read of the session. Returns false if the session has expired.
+    fn read(&mut self, client: &Client, session: &mut Session) -> bool {
+        let get = client.send(("GET", &session.path), &[], "");
+        let Some(reply) = &get.reply else { return true };
+        if reply.status() == 404 {
+            assert!(get.answered_ms >= *session.expiry_ms.start(), "lost {session:?}: {get:?}");
+            self.expired += 1;
+            return false;
+        }
+        assert_eq!(reply.values(), [&session.value[..]], "{session:?}");
+        let expiry_ms = reply.expiry_ms().unwrap();
+        let is_possible = session.expiry_ms.contains(&expiry_ms)
+            && (get.sent_ms..=get.answered_ms + TTL_MS).contains(&expiry_ms);
+        assert!(is_possible, "wrong expiry of {session:?}: {get:?}");
+        self.extended_reads += usize::from(get.sent_ms > session.untouched_expiry_ms);
+        true
+    }
+
+    /// Checks that no session has returned and that the run exercised something. Returns a summary.
+    pub(super) fn check_after_healing(&self, cluster: &Cluster, keyspace: &str) -> String {
+        for name in &self.signed_out {
+            Key::new(cluster, keyspace, name).get_all(0).expect(404);
+        }
+        let Self { sessions, touches, extended_reads, expired, abandoned, signed_out } = self;
+        let summary = format!(
+            "{sessions} sessions ({} signed out, {expired} expired, {abandoned} abandoned), \
+             {touches} touches, {extended_reads} reads after the original expiry",
+            signed_out.len()
+        );
+        assert!(*touches > 0, "too little happened in {keyspace}: {summary}");
+        summary
+    }
+}
+
+impl Session {
+    /// The session after a put, unless its outcome is unknown or it may have been stored twice.
+    fn written(path: &str, value: &str, put: &Exchange) -> Option<Self> {
+        let reply = put.reply.as_ref().filter(|_| !put.is_in_doubt)?;
+        assert_eq!(reply.status(), 204, "{path}: {put:?}");
+        Some(Self {
+            path: path.into(),
+            value: value.into(),
+            context: reply.context().1.into(),
+            expiry_ms: put.sent_ms + TTL_MS..=put.answered_ms + TTL_MS,
+            untouched_expiry_ms: put.answered_ms + TTL_MS,
+            doubtful_expiry_ms: None,
+        })
+    }
+
+    /// Accounts for concurrent touches, of which any may win. Returns how many were acknowledged.
+    fn note_touches(&mut self, touches: &[Exchange]) -> usize {
+        let acknowledged = || touches.iter().filter(|touch| touch.status() == Some(204));
+        touches.iter().for_each(|touch| self.check_touch(touch, *self.expiry_ms.start()));
+        if let Some(first_ms) = acknowledged().map(|touch| touch.sent_ms + TTL_MS).min() {
+            let earliest_ms = first_ms.min(self.doubtful_expiry_ms.unwrap_or(u64::MAX));
+            self.expiry_ms = earliest_ms..=*self.expiry_ms.end();
+        }
+        touches.iter().for_each(|touch| self.widen(touch));
+        acknowledged().count()
+    }
+
+    /// Accounts for a touch that applied either to this value or to the one that it replaced.
+    fn note_racing_touch(&mut self, touch: &Exchange, replaced_expiry_ms: u64) {
+        self.check_touch(touch, replaced_expiry_ms);
+        self.widen(touch);
+    }
+
+    fn check_touch(&self, touch: &Exchange, earliest_expiry_ms: u64) {
+        let is_right = match touch.status() {
+            None | Some(204) => true,
+            Some(404) => touch.answered_ms >= earliest_expiry_ms,
+            Some(_) => false,
+        };
+        assert!(is_right, "wrong response for {self:?}: {touch:?}");
+    }
+
+    /// Adds the expiry times that a touch may have set.
+    fn widen(&mut self, touch: &Exchange) {
+        let (earliest_ms, mut latest_ms) = (touch.sent_ms + TTL_MS, touch.answered_ms + TTL_MS);
+        if touch.is_in_doubt {
+            self.doubtful_expiry_ms.get_or_insert(earliest_ms);
+            latest_ms = u64::MAX;
+        } else if touch.status() != Some(204) {
+            return;
+        }
+        let (start, end) = self.expiry_ms.clone().into_inner();
+        self.expiry_ms = start.min(earliest_ms)..=end.max(latest_ms);
+    }
+}
