@@ -120,6 +120,7 @@ fn an_addition_counts_once_at_every_replica_that_was_sent_it() {
 fn an_addition_tried_on_both_sides_of_a_cut_hides_no_other() {
     let mut cluster = Cluster::start(2);
     ok(cluster.kvctl(&["keyspaces", "create", "one", "--n", "2", "--r", "1", "--w", "1"]));
+    tests::topology::wait_until_level_active(&cluster);
     let add = |cluster: &Cluster, via, by: u32, number| {
         let path = format!("one/n?add={by}&timeout=30s");
         sum(&post(cluster, via, &path, &[("kvd-request-id", &id(number))]))
@@ -131,8 +132,8 @@ fn an_addition_tried_on_both_sides_of_a_cut_hides_no_other() {
     assert_eq!((add(&cluster, 1, 100, 2), add(&cluster, 1, 1, 3)), (100, 101));
     cluster.nodes[0].start();
     cluster.wait_until_up(0, &["n1", "n2"]);
-    let parts = ask(&cluster.nodes[0].address, ("GET", "/v1/kv/one/n?r=2"), &[], b"");
-    assert_eq!(parts.status, 409, "both parts are shown: {}", text(&parts.body));
+    let both = ask(&cluster.nodes[0].address, ("GET", "/v1/kv/one/n?r=2"), &[], b"");
+    assert_eq!(sum(&both), 202);
     eventually("both parts to count", || (add(&cluster, 0, 0, 4) == 202).then_some(()));
 }
 

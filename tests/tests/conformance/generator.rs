@@ -144,7 +144,7 @@ impl Generator<'_> {
                 };
                 self.pick(&all[..sendable])
             }
-            Opt::Ttl if matches!(op, Op::Put | Op::Touch) && self.rng.percent(12) => {
+            Opt::Ttl if matches!(op, Op::Put | Op::Touch | Op::Add) && self.rng.percent(12) => {
                 Ttl(SHORT_TTL_MS)
             }
             Opt::Ttl => Ttl(self.pick(&[0, HOUR_MS / 2, MAX_TTL_MS, MAX_TTL_MS + 1])),

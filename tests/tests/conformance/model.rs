@@ -14,6 +14,9 @@ use std::ops::RangeInclusive;
 /// Codes for an option or operation that is not supported.
 const UNSUPPORTED: [&str; 2] = ["ARGUMENT_INVALID", "USAGE"];
 
+/// The longest context of a key with one value, as text.
+const CONTEXT_CHARS_MAX: usize = 511;
+
 /// A request ID and the index of the item in its request.
 type RequestId = (u128, usize);
 
@@ -30,6 +33,56 @@ struct Version {
     dot: Option<(u64, u64)>,
     /// A bulk command may keep an equal value instead of writing it again.
     may_be_kept: bool,
+    /// The increments and adopted values of a counter in a siblings keyspace. Empty otherwise.
+    parts: Vec<(WriteId, i64)>,
+}
+
+impl Version {
+    fn is_counter(&self) -> bool {
+        !self.parts.is_empty()
+    }
+
+    /// What the value contributes to a counter, if it is a number.
+    fn as_parts(&self) -> Option<Vec<(WriteId, i64)>> {
+        match self.is_counter() {
+            true => Some(self.parts.clone()),
+            false => Some(vec![(self.write, number(&self.bytes)?)]),
+        }
+    }
+
+    /// A counter with these parts and the same expiry.
+    fn with_parts(&self, parts: Vec<(WriteId, i64)>) -> Self {
+        let bytes = parts.iter().map(|(_, by)| by).sum::<i64>().to_string().into();
+        Self { bytes, parts, dot: None, request: None, ..self.clone() }
+    }
+
+    /// The writes that a client observes when it reads the value.
+    fn writes(&self) -> Vec<WriteId> {
+        match self.is_counter() {
+            true => self.parts.iter().map(|(write, _)| *write).collect(),
+            false => vec![self.write],
+        }
+    }
+
+    /// What remains of the value after a write with this context.
+    fn unseen(&self, seen: &Seen) -> Option<Self> {
+        if !self.writes().iter().any(|write| seen.values.contains(write)) {
+            return Some(self.clone());
+        }
+        let mut parts = self.parts.clone();
+        parts.retain(|(write, _)| !seen.values.contains(write));
+        (!parts.is_empty()).then(|| self.with_parts(parts))
+    }
+
+    /// One value in place of two, with the later expiry.
+    fn merged(self, other: Self) -> Self {
+        let later = |a: &RangeInclusive<u64>, b: &RangeInclusive<u64>| match (a.end(), b.end()) {
+            (0, _) | (_, 0) => 0..=0,
+            _ => *a.start().max(b.start())..=*a.end().max(b.end()),
+        };
+        let expires_at_ms = later(&self.expires_at_ms, &other.expires_at_ms);
+        Self { expires_at_ms, ttl_ms: later(&self.ttl_ms, &other.ttl_ms), dot: None, ..self }
+    }
 }
 
 #[derive(Clone, PartialEq, Debug)]
@@ -113,22 +166,19 @@ impl Call<'_> {
     }
 
     fn version(&self, bytes: &Bytes, ttl_ms: u64) -> Version {
-        self.version_within(bytes, ttl_ms..=ttl_ms)
-    }
-
-    fn version_within(&self, bytes: &Bytes, ttl_ms: RangeInclusive<u64>) -> Version {
-        let expires_at_ms = match ttl_ms.end() {
+        let expires_at_ms = match ttl_ms {
             0 => 0..=0,
-            _ => self.times.start() + ttl_ms.start()..=self.times.end() + ttl_ms.end(),
+            _ => self.times.start() + ttl_ms..=self.times.end() + ttl_ms,
         };
         Version {
             write: self.write,
             bytes: bytes.clone(),
             expires_at_ms,
-            ttl_ms,
+            ttl_ms: ttl_ms..=ttl_ms,
             request: self.id(),
             dot: None,
             may_be_kept: false,
+            parts: Vec::new(),
         }
     }
 
@@ -173,14 +223,26 @@ impl State {
         self.values.iter().any(|version| *version.ttl_ms.end() == SHORT_TTL_MS)
     }
 
+    /// The values that a read shows: concurrent empty values count as one.
+    fn shown(&self) -> Vec<Version> {
+        let (empty, others): (Vec<_>, Vec<_>) =
+            self.values.iter().cloned().partition(|version| version.bytes.is_empty());
+        others.into_iter().chain(empty.into_iter().reduce(Version::merged)).collect()
+    }
+
+    /// The longest context that a response may contain, as text.
+    pub(crate) fn context_chars_max(&self) -> usize {
+        CONTEXT_CHARS_MAX * self.values.len().max(1)
+    }
+
     /// The values and their expiry times, as a dump or a backup must save them.
     pub(crate) fn snapshot(&self) -> Vec<(Bytes, u64)> {
-        self.values.iter().map(|it| (it.bytes.clone(), *it.expires_at_ms.start())).collect()
+        self.shown().iter().map(|it| (it.bytes.clone(), *it.expires_at_ms.start())).collect()
     }
 
     /// What a client that reads the key has seen.
     pub(crate) fn seen(&self) -> Seen {
-        let values = self.values.iter().map(|version| version.write).collect();
+        let values = self.values.iter().flat_map(Version::writes).collect();
         Seen { values, version: Some(self.last_write) }
     }
 
@@ -209,14 +271,14 @@ impl State {
             Action::Touch => vec![self.touch(call)],
             Action::AddMember | Action::RemoveMember => self.change_member(call),
             Action::Load(bytes) => {
-                let has_same = self.values.len() == 1 && self.values[0].bytes == bytes;
+                let has_same = matches!(&self.shown()[..], [only] if only.bytes == bytes);
                 let kept = (has_same && call.request.ttl_ms.is_none()).then(|| self.unchanged());
                 let loaded = self.replaced(call, vec![call.version(bytes, call.ttl_ms())]);
                 kept.into_iter().chain([loaded]).collect()
             }
             Action::Restore(saved) => self.restore(call, saved),
             _ if call.keyspace.kind == Kind::Linearizable => self.write_register(call),
-            Action::Add(by) => self.add_part(call, *by),
+            Action::Add(by) => vec![self.add_to_counter(call, *by)],
             Action::Put(_) | Action::Delete => vec![self.write_siblings(call)],
         };
         if codes.is_empty() {
@@ -267,7 +329,7 @@ impl State {
 
     fn read(&self, call: &Call) -> Transition {
         let is_current = |context: &Context| context.bytes == self.etag;
-        match call.condition().filter(|_| self.values.len() == 1) {
+        match call.condition().filter(|_| self.shown().len() == 1) {
             Some(Condition::Absent) => self.answered(Status::NotModified),
             Some(Condition::Changed(tag)) if is_current(tag) => self.answered(Status::NotModified),
             Some(Condition::Unchanged(tags)) if !tags.iter().any(is_current) => {
@@ -280,13 +342,17 @@ impl State {
         }
     }
 
+    /// A touch changes only the expiry, so earlier contexts still cover the value.
     fn touch(&self, call: &Call) -> Transition {
-        match &self.values[..] {
-            [] => self.refused("KEY_UNKNOWN"),
-            [only] => {
-                let touched = Version { request: None, ..call.version(&only.bytes, call.ttl_ms()) };
-                self.replaced(call, vec![touched])
-            }
+        let Version { expires_at_ms, ttl_ms, .. } = call.version(&Bytes::new(), call.ttl_ms());
+        let touched = |version: &Version| Version {
+            expires_at_ms: expires_at_ms.clone(),
+            ttl_ms: ttl_ms.clone(),
+            ..version.clone()
+        };
+        match self.shown().len() {
+            0 => self.refused("KEY_UNKNOWN"),
+            1 => self.replaced(call, self.values.iter().map(touched).collect()),
             _ => self.refused("TOO_MANY_SIBLINGS"),
         }
     }
@@ -299,8 +365,7 @@ impl State {
             Action::AddMember => {
                 let added = self.replaced(call, vec![call.version(&Bytes::new(), call.ttl_ms())]);
                 let never_expires = |it: &Version| it.expires_at_ms == (0..=0);
-                let is_same =
-                    self.has_value() && call.ttl_ms() == 0 && self.values.iter().all(never_expires);
+                let is_same = call.ttl_ms() == 0 && self.values.iter().any(never_expires);
                 is_same.then(|| self.unchanged()).into_iter().chain([added]).collect()
             }
             _ if self.has_value() => vec![self.replaced(call, Vec::new())],
@@ -350,8 +415,7 @@ impl State {
             seen.values.insert(earlier.write);
             return (Expected { seen: Some(seen), ..Expected::default() }, self.clone());
         }
-        let mut values = self.values.clone();
-        values.retain(|version| !seen.values.contains(&version.write));
+        let mut values: Vec<_> = self.values.iter().filter_map(|it| it.unseen(&seen)).collect();
         if let Action::Put(bytes) = call.action() {
             values.push(call.version(bytes, call.ttl_ms()));
             seen.values.insert(call.write);
@@ -374,23 +438,20 @@ impl State {
         self.history.extend(call.id().map(|id| (id, verdict)));
     }
 
-    /// An add where concurrent values are kept: it changes the coordinator's value or creates one.
-    fn add_part(&self, call: &Call, by: i64) -> Vec<Transition> {
+    /// An add in a siblings keyspace. It adopts all values into one counter, and its TTL applies
+    /// only if there are none.
+    fn add_to_counter(&self, call: &Call, by: i64) -> Transition {
         if self.recorded(call).is_some() {
-            return vec![(Expected { sum: self.sum(), ..Expected::default() }, self.clone())];
+            return (Expected { sum: self.sum(), ..Expected::default() }, self.clone());
         }
-        let Some(sum) = self.sum() else { return vec![self.refused("NOT_A_NUMBER")] };
-        let with_part = |part: usize| {
-            let mut values = self.values.clone();
-            let before = (part < values.len()).then(|| values.remove(part));
-            let number = before.map_or(0, |it| number(&it.bytes).unwrap()) + by;
-            values.push(call.version(&number.to_string().into(), call.ttl_ms()));
-            let (expected, mut next) = self.replaced(call, values);
-            next.record(call, Verdict::Written(call.write, None));
-            let seen = Some(Seen { values: [call.write].into(), version: None });
-            (Expected { sum: Some(sum + by), seen, ..expected }, next)
-        };
-        (0..=self.values.len()).map(with_part).collect()
+        let parts: Option<Vec<_>> = self.values.iter().map(Version::as_parts).collect();
+        let Some(parts) = parts else { return self.refused("NOT_A_NUMBER") };
+        let existing = self.values.iter().cloned().reduce(Version::merged);
+        let counter = existing.unwrap_or_else(|| call.version(&Bytes::new(), call.ttl_ms()));
+        let counter = counter.with_parts([parts.concat(), vec![(call.write, by)]].concat());
+        let (expected, mut next) = self.replaced(call, vec![counter]);
+        next.record(call, Verdict::Written(call.write, None));
+        (Expected { sum: next.sum(), seen: Some(next.seen()), ..expected }, next)
     }
 
     /// A put, delete or add in a linearizable keyspace.
@@ -435,8 +496,8 @@ impl State {
             (Action::Add(by), Some(number)) => {
                 let sum = number + by;
                 let mut counter = call.version(&sum.to_string().into(), call.ttl_ms());
-                if let Some(Version { ttl_ms, .. }) = self.values.first() {
-                    counter = call.version_within(&counter.bytes, ttl_ms.clone());
+                if let Some(Version { expires_at_ms, ttl_ms, .. }) = self.values.first().cloned() {
+                    counter = Version { expires_at_ms, ttl_ms, ..counter };
                 }
                 written(vec![counter], Some(sum))
             }
@@ -479,7 +540,7 @@ impl State {
         };
         is_revision_right
             && expected.sum.is_none_or(|sum| actual.sum == Some(sum))
-            && actual.siblings.is_none_or(|count| count.max(1) == self.values.len().max(1) as u64)
+            && actual.siblings.is_none_or(|count| count.max(1) == self.shown().len().max(1) as u64)
     }
 
     fn accepts_revision(&mut self, revision: u64) -> bool {
@@ -488,18 +549,23 @@ impl State {
         is_right
     }
 
-    /// For each value of the model, the index of the matching value in the response.
+    /// For each value that a read shows, the index of the matching value in the response.
     fn accepts_values(&mut self, kind: Kind, actual: &Response) -> Option<Vec<usize>> {
+        let shown = self.shown();
         if actual.is_lower_bound {
-            return (self.values.len() >= actual.values.len()).then(Vec::new);
+            return (shown.len() >= actual.values.len()).then(Vec::new);
         }
         let fits = |version: &Version, value: &Value| {
             value.bytes.as_ref().is_none_or(|bytes| *bytes == version.bytes)
                 && value.size.is_none_or(|size| size == version.bytes.len() as u64)
                 && value.expires_at_ms.is_none_or(|at| version.expires_at_ms.contains(&at))
                 && value.dot.zip(version.dot).is_none_or(|(actual, known)| actual == known)
+                // A restore may bring a counter back as a counter or as a number.
+                && value.is_counter.is_none_or(|is_counter| {
+                    is_counter == version.is_counter() || (version.may_be_kept && version.dot.is_none())
+                })
         };
-        let order = pairing(&self.values, &actual.values, fits)?;
+        let order = pairing(&shown, &actual.values, fits)?;
         let mut revisions = actual.values.iter().filter_map(|value| value.revision);
         let is_right = |revision| match kind {
             Kind::Linearizable => self.accepts_revision(revision),
@@ -511,19 +577,46 @@ impl State {
     /// Compares the state with a read of all replicas, and learns the exact expiry times and dots.
     pub(crate) fn confirm(&mut self, kind: Kind, before: &Self, actual: &Response) -> bool {
         let Some(order) = self.accepts_values(kind, actual) else { return false };
-        for (version, at) in self.values.iter_mut().zip(order) {
-            let Value { dot, expires_at_ms, .. } = actual.values[at];
-            if let Some(old) = before.values.iter().find(|old| old.dot == dot) {
-                if version.dot.is_none() && !version.may_be_kept {
-                    return false; // the write was acknowledged, but the old value is still there
+        let (mut empty, mut others): (Vec<_>, Vec<_>) =
+            self.values.drain(..).partition(|version| version.bytes.is_empty());
+        if empty.len() > 1 {
+            learn_latest_expiry(
+                &mut empty,
+                actual.values[order[others.len()]].expires_at_ms.unwrap(),
+            );
+        } else {
+            others.append(&mut empty);
+        }
+        for (version, at) in others.iter_mut().zip(order) {
+            let Value { dot, expires_at_ms, is_counter, .. } = actual.values[at];
+            let old = before.values.iter().find(|old| old.dot == dot);
+            match old.filter(|_| version.dot.is_none() && !version.is_counter()) {
+                Some(old) if version.may_be_kept => *version = old.clone(),
+                // The write was acknowledged, but the old value is still there.
+                Some(_) => return false,
+                None if is_counter == Some(true) => {
+                    version.parts = version.as_parts().unwrap_or_default();
                 }
-                *version = old.clone();
+                None => {}
             }
             let expires_at_ms = expires_at_ms.unwrap();
             (version.dot, version.expires_at_ms) = (dot, expires_at_ms..=expires_at_ms);
+            version.may_be_kept = false;
         }
+        self.values = [others, empty].concat();
         self.etag = actual.context.clone().unwrap();
         true
+    }
+}
+
+/// Narrows the expiry times of values that are shown as one, given the latest of them.
+fn learn_latest_expiry(versions: &mut [Version], latest_ms: u64) {
+    let candidates = versions.iter().filter(|it| it.expires_at_ms.contains(&latest_ms)).count();
+    for Version { expires_at_ms, .. } in versions {
+        if expires_at_ms.contains(&latest_ms) {
+            *expires_at_ms =
+                if candidates == 1 { latest_ms } else { *expires_at_ms.start() }..=latest_ms;
+        }
     }
 }
 

@@ -17,7 +17,7 @@ pub(crate) struct Context {
 
 #[derive(Clone, Default, PartialEq, Debug)]
 pub(crate) struct Seen {
-    /// The values that the client saw.
+    /// The values and increments that the client saw.
     pub(crate) values: BTreeSet<WriteId>,
     /// In a linearizable keyspace, the last write; 0 if there was none. `None` matches nothing.
     pub(crate) version: Option<WriteId>,
@@ -124,6 +124,7 @@ pub(crate) struct Value {
     pub(crate) expires_at_ms: Option<u64>,
     pub(crate) revision: Option<u64>,
     pub(crate) dot: Option<(u64, u64)>,
+    pub(crate) is_counter: Option<bool>,
 }
 
 /// The response for one item. A field is `None` if the transport does not report it.

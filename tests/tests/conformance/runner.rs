@@ -200,6 +200,10 @@ impl<'a> Sequence<'a> {
                 call.index
             ));
         }
+        let chars = response.context.as_ref().map_or(0, |it| proto::context::to_text(it).len());
+        if states.iter().all(|state| chars > state.context_chars_max()) {
+            return Err(format!("the context has {chars} characters: {response:?}"));
+        }
         key.states = states;
         meanings.dedup();
         if let (Some(bytes), [Some(seen)]) = (response.context.clone(), &meanings[..]) {

@@ -33,6 +33,7 @@ fn every_response_matches_the_reference_model() {
     let cluster = Cluster::start_with(5, |node| node.env.push(("KVD_GC_AFTER", gc_after.clone())));
     keyspaces.iter().for_each(|keyspace| _ = ok(cluster.kvctl(&keyspace.create_args())));
     ok(cluster.kvctl(&["check", "--require", "no-ops", "--wait"]));
+    tests::topology::wait_until_level_active(&cluster);
     let untested = Coverage::required(&spec, &keyspaces);
     let size = untested.size();
     let progress = Mutex::new(Progress {

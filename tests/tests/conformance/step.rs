@@ -158,7 +158,7 @@ impl Transport {
                 Op::Put => option != Opt::R,
                 Op::Delete => !matches!(option, Opt::R | Opt::Ttl),
                 Op::Touch => option == Opt::Ttl,
-                Op::Add => option == Opt::RequestId,
+                Op::Add => matches!(option, Opt::Ttl | Opt::RequestId),
                 Op::Batch => true,
                 _ => false,
             }

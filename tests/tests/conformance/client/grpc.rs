@@ -47,8 +47,15 @@ pub(super) async fn send(client: &Client, request: &Request) -> Result<Vec<Respo
         }
         (_, &Action::Add(by)) => {
             let (request_id, retry) = (put.request_id, put.retry);
-            let add =
-                v1::AddRequest { keyspace, key, by, timeout_ms, request_id, retry, ttl_ms: None };
+            let add = v1::AddRequest {
+                keyspace,
+                key,
+                by,
+                timeout_ms,
+                request_id,
+                retry,
+                ttl_ms: request.ttl_ms,
+            };
             kv.add(add).await.map(tonic::Response::into_inner).map(|reply| Response {
                 sum: Some(reply.number),
                 revision: Some(reply.revision),
@@ -156,6 +163,7 @@ pub(super) fn read(siblings: Vec<v1::Sibling>, context: Bytes, has_values: bool)
         expires_at_ms: Some(sibling.expires_at_ms),
         revision: Some(sibling.revision),
         dot: sibling.dot.map(|dot| (dot.actor, dot.counter)),
+        is_counter: Some(sibling.is_counter),
     };
     let values = siblings.into_iter().map(value).collect();
     Response { values, context: Some(context), ..Response::default() }

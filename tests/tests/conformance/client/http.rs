@@ -44,7 +44,7 @@ pub(super) async fn send(
                 size: Some(number("content-length")),
                 expires_at_ms: Some(number("kvd-expires-at-ms")),
                 revision: Some(number("kvd-revision")),
-                dot: None,
+                ..Value::default()
             };
             Response { values: vec![value], ..Response::default() }
         }

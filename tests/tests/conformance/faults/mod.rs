@@ -1,7 +1,10 @@
 //! Concurrent clients in every kind of keyspace, while nodes pause, lose links, crash and restart.
 //!
 //! The sibling and newest-wins histories go to the checkers in `tests::check`. The linearizable clients
-//! here retry as the manual prescribes, through any node.
+//! here retry as the manual prescribes, through any node. `convergent` adds counters and sessions in the
+//! other keyspace kinds.
+
+mod convergent;
 
 use rustix::process::Signal;
 use std::collections::BTreeSet;
@@ -13,6 +16,7 @@ use tests::load::{Load, Options};
 use tests::net::Net;
 use tests::process::{Cluster, Node, ok, text};
 use tests::rng::{Rng, seed_of_run};
+use tests::topology::{wait_until_healed, wait_until_level_active};
 use tests::{check, eventually};
 
 const NODES: [&str; 5] = ["n1", "n2", "n3", "n4", "n5"];
@@ -22,6 +26,9 @@ const REQUESTS_PER_KEY: usize = 60;
 
 /// The linearizable requests that begin during a fault, and again after it.
 const REQUESTS_PER_PHASE: usize = 120;
+
+/// The documented limit for the headers of a response, even during a fault.
+const HEADER_BYTES_MAX: usize = 4096;
 
 const LOCK_TTL: Duration = Duration::from_millis(400);
 
@@ -59,7 +66,14 @@ struct Exchange {
     answered: Duration,
     /// The definite response, if an attempt received one.
     answer: Option<Answer>,
-    may_be_applied: bool,
+    /// The attempts with an unknown outcome.
+    unknown_attempts: usize,
+}
+
+impl Exchange {
+    fn may_be_applied(&self) -> bool {
+        self.unknown_attempts > 0
+    }
 }
 
 struct Client<'a> {
@@ -98,9 +112,9 @@ impl<'a> Client<'a> {
             false => format!("0190a5c31f007abcb{:015x}", self.rng.bits() >> 4),
         };
         let path = format!("/v1/kv/{path}timeout=500ms");
-        let (sent, mut may_be_applied) = (self.shared.began.elapsed(), false);
+        let (sent, mut unknown_attempts) = (self.shared.began.elapsed(), 0);
         for _ in 0..4 {
-            let retry = if may_be_applied { "true" } else { "false" };
+            let retry = if unknown_attempts > 0 { "true" } else { "false" };
             let headers = [("kvd-request-id", &id[..]), ("kvd-retry", retry)];
             let headers: Vec<_> = headers.into_iter().chain(header).collect();
             let address = &self.shared.addresses[self.rng.below(NODES.len())];
@@ -112,17 +126,22 @@ impl<'a> Client<'a> {
                 let ask = connection.ask((method, &path), &headers, body.as_bytes());
                 Some(tokio::time::timeout(Duration::from_millis(700), ask).await)
             });
+            if let Some(Ok(Ok(answer))) = &attempt {
+                let bytes: usize =
+                    answer.headers.iter().map(|(name, it)| name.len() + it.len() + 4).sum();
+                assert!(bytes < HEADER_BYTES_MAX, "{method} {path}: {bytes} bytes of headers");
+            }
             match attempt {
                 None => std::thread::sleep(Duration::from_millis(10)), // back off
                 Some(Ok(Ok(answer))) if matches!(answer.status, 429 | 503) => {}
                 Some(Ok(Ok(answer))) if answer.status != 504 => {
                     let (answered, answer) = (self.shared.began.elapsed(), Some(answer));
-                    return Exchange { sent, answered, answer, may_be_applied };
+                    return Exchange { sent, answered, answer, unknown_attempts };
                 }
-                Some(_) => may_be_applied = true,
+                Some(_) => unknown_attempts += 1,
             }
         }
-        Exchange { sent, answered: self.shared.began.elapsed(), answer: None, may_be_applied }
+        Exchange { sent, answered: self.shared.began.elapsed(), answer: None, unknown_attempts }
     }
 
     /// Gets, deletes, and unconditional and conditional puts of unique numbers.
@@ -145,7 +164,7 @@ impl<'a> Client<'a> {
             let (if_applied, left) =
                 (expected.map_or(Found::Whatever, Found::This), body.parse().ok());
             let (found, left) = match &exchange.answer {
-                None if exchange.may_be_applied && method != "GET" => (if_applied, Some(left)),
+                None if exchange.may_be_applied() && method != "GET" => (if_applied, Some(left)),
                 None => continue,
                 Some(answer) => match answer.status {
                     200 => {
@@ -211,10 +230,12 @@ fn histories_under_faults_keep_the_documented_guarantees() {
         let mut rng = Rng::new(seed);
         let mut client = || Client::new(&shared, rng.bits());
         let (mut observer, mut schedule) = (client(), client().rng);
+        let workload = convergent::Workload::default();
         let (steps, adds, locks) = std::thread::scope(|scope| {
             let registers = [(); 3].map(|()| client()).map(|it| scope.spawn(|| it.use_registers()));
             let adds = [(); 3].map(|()| client()).map(|it| scope.spawn(|| it.increment_counters()));
             let locks = [(); 2].map(|()| client()).map(|it| scope.spawn(|| it.acquire_locks()));
+            workload.spawn(scope, &mut client);
             let stop = StopOnDrop(&shared);
             use Fault::*;
             let faults = [Pause, CutLink, Crash, Pause, Partition, FullRestart].into_iter().cycle();
@@ -230,6 +251,8 @@ fn histories_under_faults_keep_the_documented_guarantees() {
         for load in loads {
             check::expect_sound(&load.stop_and_read_all(3), cluster.dir());
         }
+        wait_until_healed(&cluster);
+        workload.check(&mut observer);
         check_expiry_after_restart(&mut cluster, &mut observer);
     });
 }
@@ -251,6 +274,7 @@ fn start_loads(cluster: &Cluster, seed: u64) -> Vec<Load> {
         ok(cluster.kvctl(&[&["keyspaces", "create"], args].concat()));
     }
     ok(cluster.kvctl(&["check", "--require", "no-ops", "--wait"]));
+    wait_until_level_active(cluster);
     let load = |(offset, keyspace): (u64, &str)| {
         let options = Options {
             seed: seed + offset,
@@ -326,7 +350,7 @@ fn check_counters(adds: &[(usize, Exchange)], observer: &mut Client) {
                 assert!(later.answered > add.sent, "counter {key} returned {sum} after {higher}");
             }
         }
-        let unknown = of_key().filter(|add| add.answer.is_none() && add.may_be_applied).count();
+        let unknown = of_key().filter(|add| add.answer.is_none() && add.may_be_applied()).count();
         let total = number(&observer.get(&format!("registers/sum{key}?"))).unwrap();
         let least = acknowledged.last().map_or(0, |(sum, _)| *sum);
         let permitted = least..=acknowledged.len() + unknown;

@@ -1,0 +1,156 @@
+//! Counters and sessions in siblings and newest-wins keyspaces, checked after the cluster has healed.
+
+use super::{Client, Exchange, number, status};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread::Scope;
+use std::time::Duration;
+use tests::http::Answer;
+use tests::process::text;
+
+/// The first two keep siblings, with a sloppy and a strict quorum.
+const KEYSPACES: [&str; 3] = ["default", "strict", "newest"];
+
+/// The documented bound for the context of a key with one value.
+const CONTEXT_CHARS_MAX: usize = 512;
+
+/// The pause before each request. It limits the load, and synchronizes nothing.
+const THINK_TIME: Duration = Duration::from_millis(10);
+
+#[derive(Default)]
+pub(super) struct Workload {
+    /// The number of the session that is being written, and so touched.
+    current_session: AtomicUsize,
+    /// The path and the final value of each session in which no write had an unknown outcome.
+    sessions: Mutex<Vec<(String, Option<String>)>>,
+    counters: [Counter; 2],
+    touches: AtomicUsize,
+}
+
+#[derive(Default)]
+struct Counter {
+    acknowledged: AtomicUsize,
+    /// A retry at another replica may count twice, so each attempt counts here.
+    unknown: AtomicUsize,
+}
+
+fn session_path(number: usize) -> String {
+    format!("{}/session-{number}?", KEYSPACES[number % KEYSPACES.len()])
+}
+
+/// Sends a request, unless the run is over.
+fn send(
+    client: &mut Client,
+    (method, path): (&str, &str),
+    header: Option<(&str, &str)>,
+    body: &str,
+) -> Option<Exchange> {
+    std::thread::sleep(THINK_TIME);
+    let is_over = client.shared.is_over.load(Ordering::Relaxed);
+    (!is_over).then(|| client.request(method, path, header, body))
+}
+
+fn small_context(answer: &Answer) -> &str {
+    let context = answer.header("kvd-context");
+    assert!(context.len() < CONTEXT_CHARS_MAX, "the context is too long: {answer:?}");
+    context
+}
+
+impl Workload {
+    pub(super) fn spawn<'scope, 'a: 'scope>(
+        &'scope self,
+        scope: &'scope Scope<'scope, '_>,
+        mut client: impl FnMut() -> Client<'a>,
+    ) {
+        for index in [0, 0, 1, 1] {
+            let client = client();
+            scope.spawn(move || self.increment(client, index));
+        }
+        let (writer, touchers) = (client(), [client(), client()]);
+        scope.spawn(move || self.write_sessions(writer));
+        touchers.into_iter().for_each(|client| _ = scope.spawn(move || self.touch(client)));
+    }
+
+    fn increment(&self, mut client: Client, index: usize) {
+        let (counter, path) = (&self.counters[index], format!("{}/total?add=1&", KEYSPACES[index]));
+        while let Some(add) = send(&mut client, ("POST", &path), None, "") {
+            assert!(matches!(status(&add), None | Some(200)), "{path}: {:?}", add.answer);
+            counter.acknowledged.fetch_add(add.answer.iter().len(), Ordering::Relaxed);
+            counter.unknown.fetch_add(add.unknown_attempts, Ordering::Relaxed);
+        }
+    }
+
+    /// Touches the current session, the previous one and the counters.
+    fn touch(&self, mut client: Client) {
+        loop {
+            let current = self.current_session.load(Ordering::Relaxed);
+            let path = match client.rng.below(8) {
+                index @ (0 | 1) => format!("{}/total?", KEYSPACES[index]),
+                2 => session_path(current.saturating_sub(1)),
+                _ => session_path(current),
+            };
+            let ttl = Some(("kvd-ttl", "1h"));
+            let Some(touch) = send(&mut client, ("PATCH", &path), ttl, "") else { return };
+            // A put that was retried can leave two values.
+            let may_conflict = path.contains("session") && !path.starts_with("newest");
+            match status(&touch) {
+                Some(204) => _ = self.touches.fetch_add(1, Ordering::Relaxed),
+                Some(409) if may_conflict => {}
+                None | Some(404) => {}
+                Some(_) => panic!("{path}: {:?}", touch.answer),
+            }
+        }
+    }
+
+    /// Writes each session as a chain of puts, and ends half of them with a delete.
+    fn write_sessions(&self, mut client: Client) {
+        'sessions: loop {
+            let path = session_path(self.current_session.fetch_add(1, Ordering::Relaxed) + 1);
+            let puts = if client.rng.percent(10) { 40 } else { 1 + client.rng.below(4) };
+            let values = (0..puts).map(|put| Some(put.to_string()));
+            let writes = values.chain(client.rng.percent(50).then_some(None));
+            let (mut context, mut last) = ("kvc1.".to_owned(), None);
+            for value in writes {
+                let method = if value.is_some() { "PUT" } else { "DELETE" };
+                let (header, body) =
+                    (("kvd-context", &context[..]), value.as_deref().unwrap_or(""));
+                let Some(write) = send(&mut client, (method, &path), Some(header), body) else {
+                    return;
+                };
+                if write.may_be_applied() {
+                    continue 'sessions;
+                }
+                if let Some(answer) = &write.answer {
+                    assert_eq!(answer.status, 204, "{path}: {}", text(&answer.body));
+                    (context, last) = (small_context(answer).to_owned(), value);
+                }
+            }
+            self.sessions.lock().unwrap().push((path, last));
+        }
+    }
+
+    /// Every counter is within its bounds, and every session is as its last write left it.
+    pub(super) fn check(&self, observer: &mut Client) {
+        for (counter, keyspace) in self.counters.iter().zip(KEYSPACES) {
+            let acknowledged = counter.acknowledged.load(Ordering::Relaxed);
+            let permitted = acknowledged..=acknowledged + counter.unknown.load(Ordering::Relaxed);
+            let get = observer.get(&format!("{keyspace}/total?r=3&"));
+            assert_eq!(status(&get), Some(200), "{:?}", get.answer);
+            small_context(get.answer.as_ref().unwrap());
+            let total = number(&get).unwrap();
+            eprintln!("the counter in {keyspace} is {total}; permitted: {permitted:?}");
+            assert!(permitted.contains(&total), "{keyspace}: {total} is not in {permitted:?}");
+            assert!(acknowledged >= 20, "too few adds succeeded in {keyspace}");
+        }
+        let (sessions, touches) =
+            (self.sessions.lock().unwrap(), self.touches.load(Ordering::Relaxed));
+        eprintln!("{} sessions, {touches} acknowledged touches", sessions.len());
+        assert!(sessions.len() >= 5 && touches >= 20, "too few sessions or touches");
+        for (path, last) in sessions.iter() {
+            let answer = observer.get(&format!("{path}r=3&")).answer.unwrap();
+            let found = (answer.status != 404).then(|| text(&answer.body));
+            assert_eq!(&found, last, "{path}");
+            small_context(&answer);
+        }
+    }
+}
