@@ -34,7 +34,15 @@ struct Version {
     /// A bulk command may keep an equal value instead of writing it again.
     may_be_kept: bool,
     /// The increments and adopted values of a counter in a siblings keyspace. Empty otherwise.
-    parts: Vec<(WriteId, i64)>,
+    parts: Vec<Part>,
+}
+
+#[derive(Clone, PartialEq, Debug)]
+struct Part {
+    write: WriteId,
+    amount: i64,
+    /// The ID of the put that wrote an adopted value.
+    request: Option<RequestId>,
 }
 
 impl Version {
@@ -43,23 +51,27 @@ impl Version {
     }
 
     /// What the value contributes to a counter, if it is a number.
-    fn as_parts(&self) -> Option<Vec<(WriteId, i64)>> {
+    fn as_parts(&self) -> Option<Vec<Part>> {
         match self.is_counter() {
             true => Some(self.parts.clone()),
-            false => Some(vec![(self.write, number(&self.bytes)?)]),
+            false => Some(vec![Part {
+                write: self.write,
+                amount: number(&self.bytes)?,
+                request: self.request,
+            }]),
         }
     }
 
     /// A counter with these parts and the same expiry.
-    fn with_parts(&self, parts: Vec<(WriteId, i64)>) -> Self {
-        let bytes = parts.iter().map(|(_, by)| by).sum::<i64>().to_string().into();
+    fn with_parts(&self, parts: Vec<Part>) -> Self {
+        let bytes = parts.iter().map(|part| part.amount).sum::<i64>().to_string().into();
         Self { bytes, parts, dot: None, request: None, ..self.clone() }
     }
 
     /// The writes that a client observes when it reads the value.
     fn writes(&self) -> Vec<WriteId> {
         match self.is_counter() {
-            true => self.parts.iter().map(|(write, _)| *write).collect(),
+            true => self.parts.iter().map(|part| part.write).collect(),
             false => vec![self.write],
         }
     }
@@ -70,7 +82,7 @@ impl Version {
             return Some(self.clone());
         }
         let mut parts = self.parts.clone();
-        parts.retain(|(write, _)| !seen.values.contains(write));
+        parts.retain(|part| !seen.values.contains(&part.write));
         (!parts.is_empty()).then(|| self.with_parts(parts))
     }
 
@@ -409,11 +421,15 @@ impl State {
             }
             Some(context) => context.seen.clone(),
         };
-        let is_earlier_attempt = |it: &&Version| it.request.is_some() && it.request == call.id();
-        let earlier = self.values.iter().find(is_earlier_attempt);
-        if let Some(earlier) = earlier.filter(|_| call.keyspace.kind == Kind::Siblings) {
-            seen.values.insert(earlier.write);
-            return (Expected { seen: Some(seen), ..Expected::default() }, self.clone());
+        let is_earlier_attempt = |request: Option<_>| request.is_some() && request == call.id();
+        let earlier = self.values.iter().find(|it| is_earlier_attempt(it.request));
+        let mut parts = self.values.iter().flat_map(|it| &it.parts);
+        let is_adopted = parts.any(|part| is_earlier_attempt(part.request));
+        if (earlier.is_some() || is_adopted) && call.keyspace.kind == Kind::Siblings {
+            seen.values.extend(earlier.map(|it| it.write));
+            // It is unspecified whether the context of a repeated put covers later increments.
+            let seen = Some(seen).filter(|_| !self.values.iter().any(Version::is_counter));
+            return (Expected { seen, ..Expected::default() }, self.clone());
         }
         let mut values: Vec<_> = self.values.iter().filter_map(|it| it.unseen(&seen)).collect();
         if let Action::Put(bytes) = call.action() {
@@ -448,7 +464,8 @@ impl State {
         let Some(parts) = parts else { return self.refused("NOT_A_NUMBER") };
         let existing = self.values.iter().cloned().reduce(Version::merged);
         let counter = existing.unwrap_or_else(|| call.version(&Bytes::new(), call.ttl_ms()));
-        let counter = counter.with_parts([parts.concat(), vec![(call.write, by)]].concat());
+        let increment = Part { write: call.write, amount: by, request: None };
+        let counter = counter.with_parts([parts.concat(), vec![increment]].concat());
         let (expected, mut next) = self.replaced(call, vec![counter]);
         next.record(call, Verdict::Written(call.write, None));
         (Expected { sum: next.sum(), seen: Some(next.seen()), ..expected }, next)

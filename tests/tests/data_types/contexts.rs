@@ -110,7 +110,9 @@ fn crashes_leave_small_contexts_clocks_and_counters() {
         crash_all(&mut cluster);
         write_at_every_node(&mut last);
     }
-    assert!(value.clock_entries(&cluster) > CLOCK_ENTRIES_MAX, "the crashes added no actors");
+    for key in [&value, &idle, &counter] {
+        assert!(key.clock_entries(&cluster) > CLOCK_ENTRIES_MAX, "{} has too few actors", key.name);
+    }
     let (old_value, old_counter) = (value.get_all(0), counter.get_all(0));
 
     cluster.nodes.iter_mut().for_each(configure); // turns garbage collection on

@@ -26,7 +26,7 @@ fn every_kind_of_read_shows_a_counter_as_one_sum() {
         let values = line.json()["values"].as_array().unwrap().clone();
         assert_eq!(values.iter().map(|it| &it["value"]).collect::<Vec<_>>(), ["30"], "{method}");
     }
-    assert_eq!(json(&ok(cluster.kvctl(&["dump"])))["key"], "hits", "a dump has one line");
+    assert_eq!(json(&ok(cluster.kvctl(&["dump"])))["value_b64"], "MzA=", "a dump has one line");
     assert_eq!(text(&ok(cluster.kvctl(&["get", "hits"]))), "30");
     assert_eq!(text(&ok(cluster.kvctl(&["siblings", "list", "-o", "name"]))), "");
 }
@@ -139,6 +139,25 @@ fn an_add_keeps_the_expiry_of_the_value_that_it_adopts() {
         wait_until_past(expiry_ms);
         key.get_all(0).expect(404);
     }
+}
+
+#[test]
+fn adopted_values_expire_together_at_the_latest_expiry() {
+    let cluster = start(3);
+    let key = Key::new(&cluster, "default", "n");
+    let (earlier_ms, latest_ms) = tests::one_of_three("an add within the TTL", || {
+        key.put(0, "10", &[ttl("1h")]);
+        let latest_ms = key.get(0).expiry_ms();
+        key.put(1, "20", &[BLIND, ttl("2s")]);
+        match key.add(2, 1, &[]).sum() {
+            31 => Ok((now_ms() + 2000, latest_ms)),
+            sum => Err(format!("the sum is {sum}")),
+        }
+    });
+    wait_until_past(earlier_ms);
+    let read = key.get_all(0);
+    assert_eq!((read.sum(), read.expiry_ms()), (31, latest_ms));
+    assert_eq!(key.add(1, 1, &[]).sum(), 32);
 }
 
 #[test]
