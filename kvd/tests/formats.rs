@@ -218,6 +218,32 @@ fn context_version_2() {
     assert_eq!(sealer.open_seen(&key(), &sample), Ok(seen));
 }
 
+/// The pointer that a touch of a large record writes.
+#[test]
+fn record_format_4() {
+    let stored_key = record::stored_key(&key());
+    let value = Some(Value::Plain(vec![7; 2000].into()));
+    let object =
+        Object::from_parts(Clock::of_dots([dot(5, 9)]), [(dot(5, 9), record(value, 3, 1))]);
+    let logged = Bytes::from(record::encode(&stored_key, &object));
+    let pointer = record::placed(&stored_key, &record::stored(&stored_key, &logged, (2, 4096)));
+    let expiry = Record { ends_ms: Some(5000), ..record(None, 0, 0) };
+    let intent = Intent { action: Action::Touch, ..Intent::new(None, expiry) };
+    let clock = &mut HybridClock::resume(Counter::default());
+    let minter = Minter { incarnation: Incarnation(8), clock, now_ms: 10, fresh_actor: Actor(5) };
+    let touched = Object::coordinate(Some(object), &intent, minter).unwrap().object;
+    let amended = pointer.unwrap().amended_to(&stored_key, &touched).unwrap();
+    let sample = sample("record-v4.bin", &amended);
+    for bit in 0..sample.len() * 8 {
+        let mut corrupt = sample.to_vec();
+        corrupt[bit / 8] ^= 1 << (bit % 8);
+        assert!(record::derive(&stored_key, &corrupt.into()).is_damaged, "bit {bit}");
+    }
+    let current = record::resolve(&stored_key, sample.clone(), Some(logged));
+    assert_eq!(record::derive(&stored_key, &sample), record::derive(&stored_key, &current));
+    assert_eq!(record::decode(&stored_key, current), Ok(touched));
+}
+
 #[test]
 fn context_version_1() {
     let sealer = Sealer::new(ClusterId(1), [7; 16]);

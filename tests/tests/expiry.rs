@@ -5,6 +5,8 @@ use proto::v1::{GetClusterRequest, PutRequest};
 use std::time::{SystemTime, UNIX_EPOCH};
 use tests::eventually;
 use tests::http::ask;
+#[cfg(target_os = "linux")]
+use tests::net;
 use tests::process::{Cluster, ok, run, text};
 
 /// Compares often, and takes away soon what all say is over.
@@ -184,5 +186,133 @@ fn an_earlier_expired_value_does_not_take_a_later_delete_with_it() {
     eventually("the tombstones to be reaped", || {
         run_gc(&cluster)?;
         (records(&cluster)? == 0).then_some(())
+    });
+}
+
+/// Sends a request for `path`, which starts with the keyspace, and returns the status.
+#[cfg(target_os = "linux")]
+fn status(cluster: &Cluster, via: usize, request: (&str, &str), ttl: &str, body: &[u8]) -> u16 {
+    let (method, path) = (request.0, format!("/v1/kv/{}", request.1));
+    ask(&cluster.nodes[via].address, (method, &path), &[("kvd-ttl", ttl)], body).status
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn an_isolated_replica_keeps_an_overwrite_while_the_others_extend_the_old_value() {
+    net::within(|net| {
+        let settings = || SETTINGS.map(|(name, value)| (name, value.to_owned()));
+        let cluster = net.cluster_with(3, |node| node.env.extend(settings()));
+        let create = ["keyspaces", "create", "--ttl-max", "4s", "--mode", "strict"];
+        ok(cluster.kvctl(&[&create[..], &["s"]].concat()));
+        ok(cluster.kvctl(&[&create[..], &["marks", "--n", "1"]].concat()));
+        let stored_on_n3 = |keyspace, key: &str| cluster.copy_in(keyspace, 2, "n3", key.as_bytes());
+        let marker = (0..).map(|number| format!("m{number}")).find(|key| {
+            assert_eq!(status(&cluster, 2, ("PUT", &format!("marks/{key}")), "4s", b"v"), 204);
+            stored_on_n3("marks", key).present
+        });
+        let marker = marker.unwrap();
+        for key in ["s/replaced?w=3", "s/extended?w=3"] {
+            assert_eq!(status(&cluster, 0, ("PUT", key), "4s", b"old"), 204);
+        }
+
+        let n3 = &cluster.nodes[2].address;
+        let read = ask(n3, ("GET", "/v1/kv/s/replaced"), &[], b"");
+        net.split(&[0, 1], &[2]);
+        std::thread::scope(|scope| {
+            let faults = scope.spawn(|| {
+                // Until then the overwrite would be queued on a connection, and arrive after healing.
+                cluster.wait_until_up(2, &["n3"]);
+                let context = read.header("kvd-context");
+                let headers = [("kvd-context", &context[..]), ("kvd-ttl", "1s")];
+                assert_eq!(ask(n3, ("PUT", "/v1/kv/s/replaced?w=1"), &headers, b"new").status, 204);
+                // The marker has one replica and expires last, so it is removed when n3 could have
+                // removed the other two keys without asking.
+                let path = format!("marks/{marker}");
+                assert_eq!(status(&cluster, 2, ("PUT", &path), "4s", b"v"), 204);
+                eventually("n3 to remove the marker", || {
+                    // This fails for lack of the other members, after it has updated the expiry index.
+                    run(cluster.kvctl_via(2, &["gc", "run", "--node", "n3"]));
+                    (!stored_on_n3("marks", &marker).present).then_some(())
+                });
+                for target in ["n1", "n2"] {
+                    let drop = ["hints", "drop", "--for", target, "--node", "n3", "--yes"];
+                    ok(cluster.kvctl_via(2, &drop));
+                }
+            });
+            eventually("the partition to outlast the maximum TTL", || {
+                for key in ["s/replaced", "s/extended"] {
+                    assert_ne!(status(&cluster, 0, ("PATCH", key), "4s", b""), 404, "{key}");
+                }
+                faults.is_finished().then_some(())
+            });
+        });
+
+        net.heal();
+        let (replaced, extended) = eventually("a read of all replicas", || {
+            // Both values must still be extended, or they would simply expire.
+            status(&cluster, 0, ("PATCH", "s/replaced"), "4s", b"");
+            status(&cluster, 0, ("PATCH", "s/extended"), "4s", b"");
+            let get = |key| {
+                let path = format!("/v1/kv/s/{key}?r=3&timeout=300ms");
+                let answer = ask(&cluster.nodes[0].address, ("GET", &path), &[], b"");
+                (answer.status < 500).then(|| (answer.status, text(&answer.body)))
+            };
+            Some((get("replaced")?, get("extended")?))
+        });
+        assert_eq!(replaced.0, 404, "the replaced value is back: {}", replaced.1);
+        assert_eq!(extended, (200, "old".to_owned()));
+        eventually("every record to be removed", || (records(&cluster)? == 0).then_some(()));
+    });
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn a_touch_neither_rewrites_nor_resends_a_large_value() {
+    const TOUCHES: u64 = 100;
+    const VALUE_BYTES: u64 = 1 << 20;
+    // In a private network, the loopback interface carries only this cluster's traffic.
+    net::within(|net| {
+        let mut cluster =
+            net.cluster_with(3, |node| node.env.push(("KVD_REPAIR_EVERY", "off".into())));
+        let value: Vec<u8> = (0..VALUE_BYTES).map(|at| (at % 251) as u8).collect();
+        assert_eq!(status(&cluster, 0, ("PUT", "default/k?w=3"), "1h", &value), 204);
+        let counter = |position: usize, file: &str, label: &str| -> u64 {
+            let path = format!("/proc/{}/{file}", cluster.nodes[position].pid());
+            let all = std::fs::read_to_string(path).unwrap();
+            all.split_once(label).unwrap().1.split_whitespace().next().unwrap().parse().unwrap()
+        };
+        let written = || [0, 1, 2].map(|position| counter(position, "io", "wchar:"));
+        let sent = || counter(0, "net/dev", "lo:");
+        let (written_before, sent_before) = (written(), sent());
+        for turn in 0..TOUCHES {
+            let via = turn as usize % 3;
+            assert_eq!(status(&cluster, via, ("PATCH", "default/k"), "2h", b""), 204);
+        }
+        // The margin is for the log, which may fill a spare segment with zeros at any time.
+        let limit = TOUCHES * VALUE_BYTES / 2;
+        for (after, before) in written().into_iter().zip(written_before) {
+            assert!(after - before < limit, "a node wrote {} bytes", after - before);
+        }
+        let sent = sent() - sent_before;
+        assert!(sent < limit / 2, "the nodes sent {sent} bytes");
+
+        // A replica that lacks the value must receive it before it acknowledges the touch.
+        cluster.nodes[2].kill();
+        assert_eq!(status(&cluster, 0, ("PUT", "default/missed"), "1h", &value), 204);
+        for position in 0..2 {
+            let node = format!("n{}", position + 1);
+            ok(cluster.kvctl(&["hints", "pause", "--node", &node]));
+        }
+        cluster.nodes[2].start();
+        (0..3).for_each(|via| cluster.wait_until_up(via, &["n1", "n2", "n3"]));
+        for key in ["k", "missed"] {
+            let copy = |node| cluster.copy_in("default", 0, node, key.as_bytes());
+            eventually("n3 to have the touch", || {
+                let path = format!("default/{key}");
+                assert_eq!(status(&cluster, 0, ("PATCH", &path), "3h", b""), 204);
+                (copy("n3").digest == copy("n1").digest).then_some(())
+            });
+            assert!(copy("n3").copies[0].value == value, "{key}");
+        }
     });
 }

@@ -9,6 +9,11 @@
 //!
 //! What goes on one home some moments before it goes on another may be brought back by a comparison
 //! in between. It is a tombstone that comes back, never what it covers, and it goes the next time.
+//!
+//! In a keyspace with a maximum TTL, each replica removes expired records itself; see [`may_forget`].
+
+#[cfg(test)]
+mod simulation;
 
 use crate::dynamo::key::Key;
 use crate::dynamo::merkle::Digest;
@@ -74,19 +79,45 @@ pub fn clocks_may_differ_ms(ttl_max_ms: u64) -> u64 {
     CLOCKS_DIFFER_MS.min(ttl_max_ms)
 }
 
-/// Whether a replica may take away, without asking anybody, a value that ended at `ends_ms`, in a keyspace in
-/// which none is there for longer than `ttl_max_ms`.
+/// What a replica reports about a key that one of the replicas wants to remove.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Report {
+    /// The [horizon](crate::dynamo::object::Outline::horizon_ms) of its record; 0 if it has none.
+    pub horizon_ms: u64,
+    /// Whether it holds everything that it acknowledged.
+    pub votes: bool,
+}
+
+/// Whether a replica may remove its record of a key that has this many `replicas`. The `reports`, its own
+/// included, must have been requested after `now_ms` and under one settled layout.
 ///
-/// Whatever it has replaced had been put before it, so that has ended by then, wherever it still is: it
-/// cannot come back to life. All replicas do so at the same moments, a few in each such time, or what one
-/// still has would be carried to those who have not.
+/// The record may be the only evidence that an older version was replaced, so that version must be expired
+/// everywhere and beyond the reach of a touch. The proof is in `docs/protocol.md`.
+pub fn may_forget(reports: &[Report], replicas: usize, ttl_max_ms: u64, now_ms: u64) -> bool {
+    let voters = reports.iter().filter(|report| report.votes).count();
+    let limit_ms = horizon_limit_ms(ttl_max_ms, now_ms, voters == replicas);
+    2 * voters > replicas
+        && limit_ms.is_some_and(|limit_ms| reports.iter().all(|it| it.horizon_ms <= limit_ms))
+}
+
+/// The latest horizon that [`may_forget`] accepts. A replica that does not report may be the only one with
+/// a touch, which can add one maximum TTL to the life of a version.
+pub fn horizon_limit_ms(ttl_max_ms: u64, now_ms: u64, all_report: bool) -> Option<u64> {
+    forgotten_through(ttl_max_ms, now_ms)?.checked_sub(if all_report { 0 } else { ttl_max_ms })
+}
+
+/// Whether every version that was written before a record expired at `ends_ms` has passed the expiry it was
+/// written with. Where a touch cannot extend a version, this suffices to remove the record.
+///
+/// The result changes at the same eight moments per maximum TTL on all replicas. Otherwise anti-entropy
+/// would copy records back to the replicas that removed them first.
 pub fn may_be_forgotten(ends_ms: u64, ttl_max_ms: u64, now_ms: u64) -> bool {
     forgotten_through(ttl_max_ms, now_ms).is_some_and(|last_ms| ends_ms <= last_ms)
 }
 
 /// Whether a record that expired at `ends_ms` is reaped like a tombstone, by agreement of all members.
 /// With a maximum TTL that applies only to a record that is still stored well after [`may_be_forgotten`]
-/// allowed its removal, such as one with a tombstone beside its expired values.
+/// allowed its removal, such as one with a tombstone or a counter reset beside its expired values.
 pub fn needs_agreement(ends_ms: u64, ttl_max_ms: u64, now_ms: u64) -> bool {
     ttl_max_ms == 0 || may_be_forgotten(ends_ms.saturating_add(ttl_max_ms), ttl_max_ms, now_ms)
 }
@@ -254,6 +285,22 @@ mod tests {
         });
         assert_eq!(differ.count(), 1);
         assert!(!may_be_forgotten(0, u64::MAX / 4, 5));
+    }
+
+    #[test]
+    fn a_majority_waits_twice_as_long_and_any_recent_record_prevents_removal() {
+        let (max_ms, ends_ms) = (480_000, 4_800_000);
+        let voter = Report { horizon_ms: ends_ms, votes: true };
+        let (empty, lossy) = (Report { horizon_ms: 0, ..voter }, Report { votes: false, ..voter });
+        let wait_ms = |reports: &[Report]| {
+            let mut waits = (0..10 * max_ms).step_by(1000);
+            waits.find(|wait_ms| may_forget(reports, 3, max_ms, ends_ms + wait_ms))
+        };
+        assert_eq!(wait_ms(&[voter, empty, voter]), Some(max_ms + 60_000));
+        assert_eq!(wait_ms(&[voter, empty]), Some(2 * max_ms + 60_000));
+        assert_eq!(wait_ms(&[voter, empty, lossy]), Some(2 * max_ms + 60_000));
+        assert_eq!(wait_ms(&[voter, lossy]), None);
+        assert_eq!(wait_ms(&[voter, empty, Report { horizon_ms: u64::MAX, ..lossy }]), None);
     }
 
     #[test]

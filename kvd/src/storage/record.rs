@@ -4,16 +4,18 @@
 //! value: format u8 = 1 or 2 · crc32 u32 · flags u8 · [incarnation u128 · actor u64] · object
 //! placed: format u8 = 3 · crc32 u32 · flags u8 · segment u64 · offset u32 · length u32 ·
 //!         [incarnation u128 · actor u64] · the object's outline
+//! amended: format u8 = 4, otherwise the same
 //!
 //! A large record is written once, to the log, and stays there: the database has its place, and all of it
-//! but the values.
+//! but the values. A change that keeps the siblings, such as a touch, logs only an amended pointer to the same
+//! place. Its actor, clock and metadata override those of the record in the log.
 //!
 //! A record is of format 2 if its copy is partial, and else of format 1: a kvd that knows format 1
 //! alone takes a partial copy for a damaged one, which is as good.
 //!
 //! The checksum covers the key and everything after itself: a flipped bit, a torn page and a
 //! record under another's key are all noticed. Flags: 1 if incarnation and actor follow, under which
-//! this node coordinates writes of the key; 2 if the copy is partial; 4 in format 3.
+//! this node coordinates writes of the key; 2 if the copy is partial; 4 in formats 3 and 4; 8 in format 4.
 
 use crate::dynamo::key::Key;
 use crate::dynamo::merkle::Digest;
@@ -26,16 +28,22 @@ use proto::token::Token;
 const FORMAT: u8 = 1;
 const FORMAT_PARTIAL: u8 = 2;
 const FORMAT_PLACED: u8 = 3;
+const FORMAT_AMENDED: u8 = 4;
 const HEAD_BYTES: usize = 1 + 4 + 1;
 const PLACE_BYTES: usize = 8 + 4 + 4;
 const MINE_BYTES: usize = 16 + 8;
 const HAS_MINE: u8 = 1;
 const IS_PARTIAL: u8 = 2;
 const IS_PLACED: u8 = 4;
+const IS_AMENDED: u8 = 8;
 
 /// A record of fewer bytes is in the database as a whole, and so is one that its outline would not make
 /// much shorter there.
 const PLACED_MIN: usize = 256;
+
+/// A smaller object is rewritten and sent in full when only its metadata changes. That costs little, and
+/// spares later reads the work of applying an amendment.
+const AMENDED_MIN: usize = 1024;
 
 /// What stands for a record of which not a byte is left: none that can be read.
 pub const NOTHING: &[u8] = &[0];
@@ -150,7 +158,7 @@ pub fn open(stored_key: &[u8], mut record: Bytes) -> Result<Opened, BadRecord> {
     let partial = match record.get_u8() {
         FORMAT => 0,
         FORMAT_PARTIAL => IS_PARTIAL,
-        FORMAT_PLACED => {
+        FORMAT_PLACED | FORMAT_AMENDED => {
             let expected = record.try_get_u32().map_err(|_| BadRecord::Format)?;
             return match checksum(stored_key, &record) {
                 found if found == expected => Err(BadRecord::Missing),
@@ -209,6 +217,49 @@ impl Placed {
         self.outline.before_merge(other).map(|copy| self.as_ours(copy))
     }
 
+    /// The amended pointer that makes this record equal to `copy`, if their siblings are the same.
+    pub fn amended_to(&self, stored_key: &[u8], copy: &Object) -> Option<Bytes> {
+        let outline = Outline::of(copy);
+        if self.is_partial || !is_worth_amending(copy) || !outline.has_siblings_of(&self.outline) {
+            return None;
+        }
+        Some(Self { outline, mine: copy.mine(), ..*self }.encode_amended(stored_key))
+    }
+
+    /// This record merged with another replica's outline, without reading a value. `None` if that takes the
+    /// other replica's object.
+    pub fn merged_with(&self, other: &Outline) -> Option<Self> {
+        if self.is_partial || other.metadata().is_empty() {
+            return None;
+        }
+        let (outline, mine) = self.outline.merge(self.mine, other)?;
+        Some(Self { outline, mine, ..*self })
+    }
+
+    /// The bytes of this pointer as an amendment of the record in the log.
+    pub fn encode_amended(&self, stored_key: &[u8]) -> Bytes {
+        self.encode(stored_key, FORMAT_AMENDED)
+    }
+
+    fn encode(&self, stored_key: &[u8], format: u8) -> Bytes {
+        let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
+        let mut out = Vec::with_capacity(PLACED_MIN / 2);
+        out.put_u8(format);
+        out.put_u32(0); // the checksum, below
+        out.put_u8(
+            IS_PLACED
+                | flag(format == FORMAT_AMENDED, IS_AMENDED)
+                | flag(self.is_partial, IS_PARTIAL)
+                | flag(self.mine.is_some(), HAS_MINE),
+        );
+        out.put_u64(self.place.segment);
+        out.put_u32(self.place.offset);
+        out.put_u32(self.place.length);
+        put_mine(&mut out, self.mine);
+        self.outline.encode_into(&mut out);
+        seal(stored_key, out).into()
+    }
+
     fn as_ours(&self, copy: Object) -> Object {
         copy.with_mine(self.mine).with_partial(self.is_partial)
     }
@@ -225,6 +276,8 @@ pub struct Derived {
     pub has_tombstone: bool,
     /// When its last value ends, if each has an end.
     pub ends_ms: Option<u64>,
+    /// See [`Outline::horizon_ms`]; `u64::MAX` for a partial or damaged copy.
+    pub horizon_ms: u64,
     /// It cannot be read: it counts for a copy that holds nothing.
     pub is_damaged: bool,
 }
@@ -242,20 +295,50 @@ pub fn stored(stored_key: &[u8], record: &Bytes, (segment, offset): (u64, u64)) 
     let is_small = record.len() < PLACED_MIN;
     let (Ok(offset), false) = (u32::try_from(offset), is_small) else { return record.clone() };
     let Ok(object) = decode(stored_key, record.clone()) else { return record.clone() };
-    let mut out = Vec::with_capacity(PLACED_MIN / 2);
-    out.put_u8(FORMAT_PLACED);
-    out.put_u32(0); // the checksum, below
-    let partial = if object.is_partial() { IS_PARTIAL } else { 0 };
-    out.put_u8(IS_PLACED | partial | if object.mine().is_some() { HAS_MINE } else { 0 });
-    out.put_u64(segment);
-    out.put_u32(offset);
-    out.put_u32(record.len() as u32);
-    put_mine(&mut out, object.mine());
-    Outline::of(&object).encode_into(&mut out);
-    match 2 * out.len() <= record.len() {
-        true => seal(stored_key, out).into(),
-        false => record.clone(),
+    let place = Place { segment, offset, length: record.len() as u32 };
+    let (mine, is_partial, outline) = (object.mine(), object.is_partial(), Outline::of(&object));
+    let pointer = Placed { place, mine, is_partial, outline }.encode(stored_key, FORMAT_PLACED);
+    if 2 * pointer.len() <= record.len() { pointer } else { record.clone() }
+}
+
+/// Whether a change of this object that keeps its siblings should be stored and sent as an outline.
+///
+/// Metadata exists only at protocol level 4, so an older release never meets an amended pointer. An outline
+/// lacks the request history of a register, and the store must see the adds of a counter to recognize retries.
+pub fn is_worth_amending(object: &Object) -> bool {
+    let metadata = object.metadata();
+    !metadata.is_empty()
+        && !metadata.has_counter()
+        && !object.is_partial()
+        && object.history().is_empty()
+        && object.encoded_len() >= AMENDED_MIN
+}
+
+/// The encoded outline to offer to a replica that probably has the siblings of `object`.
+pub fn outline_to_send(object: &Object) -> Option<Bytes> {
+    is_worth_amending(object).then(|| {
+        let mut out = Vec::new();
+        Outline::of(object).encode_into(&mut out);
+        out.into()
+    })
+}
+
+/// Whether a pointer that has a [`place`] overrides parts of the record there.
+pub fn is_amended(pointer: &[u8]) -> bool {
+    pointer.first() == Some(&FORMAT_AMENDED)
+}
+
+/// The current record, given its pointer and the bytes that were `found` at the pointer's [`place`]. If
+/// those are missing or corrupt, [`open`] rejects the result.
+pub fn resolve(stored_key: &[u8], pointer: Bytes, found: Option<Bytes>) -> Bytes {
+    let Some(found) = found else { return pointer };
+    if !is_amended(&pointer) {
+        return found;
     }
+    let Ok(logged) = decode(stored_key, found.clone()) else { return found };
+    let current = placed(stored_key, &pointer)
+        .and_then(|placed| Some(placed.as_ours(placed.outline.with_values_of(&logged)?)));
+    current.map_or(pointer, |current| encode(stored_key, &current).into())
 }
 
 /// Where a record is, if the database has its place; `None` also if that is damaged.
@@ -263,8 +346,12 @@ pub fn place(stored_key: &[u8], stored: &[u8]) -> Option<Place> {
     let (mut head, rest) = stored.split_at_checked(HEAD_BYTES)?;
     let (format, expected, flags) = (head.get_u8(), head.get_u32(), head.get_u8());
     // The format is not in the checksum, the flag is.
-    if format != FORMAT_PLACED
-        || flags & IS_PLACED == 0
+    let format_flags = match format {
+        FORMAT_PLACED => IS_PLACED,
+        FORMAT_AMENDED => IS_PLACED | IS_AMENDED,
+        _ => return None,
+    };
+    if flags & (IS_PLACED | IS_AMENDED) != format_flags
         || expected != checksum(stored_key, &stored[5..])
     {
         return None;
@@ -314,6 +401,7 @@ fn derive_from(stored_key: &[u8], outline: &Outline, is_partial: bool) -> Derive
         is_tombstone: !outline.has_value() && !is_partial,
         has_tombstone: outline.has_tombstone(),
         ends_ms: outline.ends_ms().filter(|_| !is_partial),
+        horizon_ms: if is_partial { u64::MAX } else { outline.horizon_ms() },
         is_damaged: false,
     }
 }

@@ -215,17 +215,17 @@ impl Shards {
         })
     }
 
-    /// Where in the log the records under these keys are: `None` for one that is not there.
-    pub fn places<'a>(
+    /// The records or pointers under these keys.
+    pub fn records_at<'a>(
         &self,
         space: Space,
         keys: impl Iterator<Item = &'a [u8]>,
-    ) -> Result<Vec<Option<Place>>, DatabaseError> {
+    ) -> Result<Vec<Option<Bytes>>, DatabaseError> {
         guarded(|| {
             let shards: Vec<_> = self.all().collect();
             let views = shards.iter().map(|shard| shard.view(space));
             let views = views.collect::<Result<Vec<_>, DatabaseError>>()?;
-            keys.map(|key| views[shard_of(space, key)].place(key)).collect()
+            keys.map(|key| views[shard_of(space, key)].record(key)).collect()
         })
     }
 

@@ -3,10 +3,10 @@
 use kvd::dynamo::clock::{Counter, HybridClock};
 use kvd::dynamo::key::Key;
 use kvd::dynamo::merkle::Digest;
-use kvd::dynamo::node::Incarnation;
-use kvd::dynamo::object::{Intent, Mine, Minter, Object, Record};
+use kvd::dynamo::node::{Incarnation, RequestId};
+use kvd::dynamo::object::{Action, Intent, Mine, Minter, Object, Record};
 use kvd::dynamo::value::Value;
-use kvd::dynamo::version::Dot;
+use kvd::dynamo::version::{Actor, Dot};
 use kvd::storage::record;
 use std::fmt;
 
@@ -37,6 +37,8 @@ pub(crate) fn wrong<T>(what: impl Into<String>) -> Result<T, Failure> {
 pub(crate) enum Write {
     Coordinate(Intent),
     Merge(Object),
+    /// Its time and the new expiry.
+    Touch((u64, u64)),
     /// Of a tombstone, if it is just this one.
     Reap(Key, Digest),
     /// Of a hint, whatever it is.
@@ -69,6 +71,9 @@ pub(crate) fn after(
             copy.merge(object);
             Ok(Some(copy))
         }
+        (Write::Touch(times), _) => {
+            Ok(local.map(|copy| touched(copy, *times).unwrap_or_else(|| copy.clone())))
+        }
         (Write::Drop, _) => Ok(None),
         (Write::Reap(key, digest), _) => {
             let is_it = |copy: &&Object| {
@@ -92,6 +97,19 @@ pub(crate) fn after(
         }
         (Write::Coordinate(_), None) => wrong("a coordinated write has a dot"),
     }
+}
+
+pub(crate) fn touch_intent(ends_ms: u64) -> Intent {
+    let (request, ends_ms) = (RequestId(0), Some(ends_ms));
+    let record = Record { value: None, request, checksum: 0, rank: None, ends_ms };
+    Intent { action: Action::Touch, uses_metadata: true, ..Intent::new(None, record) }
+}
+
+/// A copy after a touch; `None` unless it has exactly one value.
+pub(crate) fn touched(copy: &Object, (now_ms, ends_ms): (u64, u64)) -> Option<Object> {
+    let clock = &mut HybridClock::resume(Counter(0));
+    let minter = Minter { incarnation: Incarnation(1), clock, now_ms, fresh_actor: Actor(0) };
+    Some(Object::coordinate(Some(copy.clone()), &touch_intent(ends_ms), minter).ok()?.object)
 }
 
 impl Copies {

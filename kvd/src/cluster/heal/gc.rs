@@ -7,6 +7,7 @@
 
 mod retire;
 
+use super::forget;
 use super::tree::Tree;
 use crate::clock;
 use crate::cluster::node::lane::Lane;
@@ -35,6 +36,7 @@ pub const AFTER: Duration = Duration::from_secs(600);
 
 /// Tombstones asked about at once, at most: with the longest keys two MiB.
 pub const BATCH_MAX: usize = 512;
+const _: () = assert!(forget::CALL_KEYS_MAX <= BATCH_MAX);
 
 /// Memory for those that wait, about. More have their turn when these are gone.
 const RIPENING_BYTES: usize = 32 * 1024 * 1024;
@@ -163,6 +165,9 @@ impl Gc {
         if ask.tombstones.len() > BATCH_MAX {
             return Err(errors::argument("too many tombstones", format!("at most {BATCH_MAX}")));
         }
+        if ask.horizons {
+            return forget::report(node, &self.tree, &cluster, ask.tombstones).await;
+        }
         let parse = |it: Tombstone| {
             let digest = it.digest[..].try_into().map(u128::from_be_bytes);
             let digest = digest.map_err(|_| errors::argument("no digest", "it has 16 bytes"))?;
@@ -203,7 +208,7 @@ impl Gc {
             tombstones.iter().map(say).collect::<Result<Vec<_>, _>>()
         });
         let says = says.await?.into_iter().map(i32::from).collect();
-        Ok(ReapAnswer { says })
+        Ok(ReapAnswer { says, ..ReapAnswer::default() })
     }
 }
 
@@ -397,6 +402,7 @@ impl Walk<'_> {
             tombstones: about.iter().map(tombstone).collect(),
             remove,
             retire: self.subject == Subject::Actors,
+            horizons: false,
             layout_id: self.cluster.layout.id().to_bytes().to_vec().into(),
         };
         let bytes = about.iter().map(|it| it.key.bytes().len()).sum();

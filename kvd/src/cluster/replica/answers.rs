@@ -8,9 +8,9 @@ use crate::cluster::node::{Cluster, Known, Node};
 use crate::dynamo::history::Coverage;
 use crate::dynamo::key::Key;
 use crate::dynamo::node::Uid;
-use crate::dynamo::object::Object;
+use crate::dynamo::object::{Object, Outline};
 use crate::errors::{self, Failure};
-use crate::storage::{Encoded, StoreError};
+use crate::storage::{Answer, Encoded, StoreError};
 use proto::v1::{
     ErrorCode, HintAnswer, HintCall, MergeAnswer, MergeCall, ReadAnswer, ReadCall, answer,
 };
@@ -103,7 +103,15 @@ pub async fn merge_all(
     let (mut answers, mut merged) =
         (Vec::with_capacity(asks.len()), Vec::with_capacity(asks.len()));
     let mut objects = Vec::with_capacity(asks.len());
+    let mut outlines = Vec::new();
     for (id, mut ask) in asks {
+        if !ask.outline.is_empty() {
+            match merge_outline(node, from, ask) {
+                Ok(merging) => outlines.push((id, merging)),
+                Err(failure) => answers.push((id, Err(failure))),
+            }
+            continue;
+        }
         let key = key_from_peer(ask.keyspace, std::mem::take(&mut ask.key));
         let object = Object::decode(std::mem::take(&mut ask.object))
             .map_err(|error| errors::argument("the object is damaged", error.to_string()));
@@ -116,9 +124,9 @@ pub async fn merge_all(
             Err(failure) => answers.push((id, Err(failure))),
         }
     }
-    let synced = match node.store.merge_all(objects).await {
-        Ok(synced) => synced.map_err(|error| errors::storage(&error)),
-        Err(_) => Err(errors::storage_dropped()),
+    let synced = match objects.is_empty() {
+        true => Ok(()),
+        false => from_store(node.store.merge_all(objects)).await,
     };
     for (id, key, sent, ask) in merged {
         let outcome = match &synced {
@@ -128,9 +136,38 @@ pub async fn merge_all(
         // Of two of one rank the dot decides, as in the merge.
         let newer = sent.and_then(|sent| node.store.newest(&key).filter(|there| *there > sent));
         let newest = newer.map_or(0, |(rank, _)| rank.0);
-        answers.push((id, outcome.map(|()| answer::Body::Merge(MergeAnswer { newest }))));
+        let stored = MergeAnswer { newest, needs_object: false };
+        answers.push((id, outcome.map(|()| answer::Body::Merge(stored))));
+    }
+    for (id, merging) in outlines {
+        answers.push((id, merging.await));
     }
     answers
+}
+
+/// Submits the merge of an outline immediately, so that it shares a sync with the rest of its message.
+fn merge_outline(
+    node: &Arc<Node>,
+    from: Uid,
+    ask: MergeCall,
+) -> Result<impl Future<Output = Result<answer::Body, Failure>>, Failure> {
+    let key = key_from_peer(ask.keyspace, ask.key.clone())?;
+    let outline = Outline::decode(ask.outline.clone())
+        .map_err(|error| errors::argument("the outline is corrupt", error.to_string()))?;
+    let (merged, synced) = node.store.merge_outline(key.clone(), outline);
+    Ok(async move {
+        let needs_object = !from_store(merged).await?;
+        if !needs_object {
+            from_store(synced).await?;
+            is_right(node, from, &key, &ask).await?;
+        }
+        // An outline adds no version, so there is none that could have been outranked.
+        Ok(answer::Body::Merge(MergeAnswer { newest: 0, needs_object }))
+    })
+}
+
+async fn from_store<T>(answer: Answer<T>) -> Result<T, Failure> {
+    answer.await.map_err(|_| errors::storage_dropped())?.map_err(|error| errors::storage(&error))
 }
 
 /// Whether what was merged is where it is looked for. Asked once it is stored: a layout learned before that may

@@ -21,7 +21,8 @@ use crate::errors::{self, Failure};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use proto::v1::{
-    ErrorCode, HintCall, MergeCall, MergeManyCall, ReadAnswer, ReadCall, ReadManyCall, answer, call,
+    ErrorCode, HintCall, MergeAnswer, MergeCall, MergeManyCall, ReadAnswer, ReadCall, ReadManyCall,
+    answer, call,
 };
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -174,25 +175,39 @@ pub async fn merge_on(
     known: Option<Known>,
     deadline: Instant,
 ) -> Result<(), CallError> {
-    write_on(cluster, (lane, on), key, object, known, deadline).await.map(drop)
+    write_on(cluster, (lane, on), key, (object, None), known, deadline).await.map(drop)
 }
 
 /// The same; returns the rank of what the replica has, if the newest wins there and that is newer.
+/// Given the object's `outline`, it sends that first, and the object only if the replica needs it.
 pub async fn write_on(
     cluster: &Cluster,
     (lane, on): (Lane, Uid),
     key: &Key,
-    object: Bytes,
+    (object, outline): (Bytes, Option<Bytes>),
     known: Option<Known>,
     deadline: Instant,
 ) -> Result<Option<Rank>, CallError> {
-    let bytes = object.len();
     let (keyspace, key) = (key.keyspace().0, key.bytes().clone());
     let sets = known.iter().flat_map(|known| known.sets.iter());
     let sets = sets.map(|id| wire_layout(Some(*id))).collect();
     let layout_id = wire_layout(known.map(|known| known.newest));
-    let body = call::Body::Merge(MergeCall { keyspace, key, object, layout_id, sets });
-    stored_on(cluster, (lane, on), body, bytes, deadline).await
+    let merge = MergeCall { keyspace, key, layout_id, sets, ..MergeCall::default() };
+    if let Some(outline) = outline {
+        let bytes = outline.len();
+        let body = call::Body::Merge(MergeCall { outline, ..merge.clone() });
+        let stored = stored_on(cluster, (lane, on), body, bytes, deadline).await?;
+        if !stored.needs_object {
+            return Ok(newer_rank(&stored));
+        }
+    }
+    let bytes = object.len();
+    let body = call::Body::Merge(MergeCall { object, ..merge });
+    Ok(newer_rank(&stored_on(cluster, (lane, on), body, bytes, deadline).await?))
+}
+
+fn newer_rank(stored: &MergeAnswer) -> Option<Rank> {
+    (stored.newest > 0).then_some(Rank(stored.newest))
 }
 
 /// The same of many keys, together, while no copies move; the ranks of what it has newer, if there is any.
@@ -265,11 +280,11 @@ async fn stored_on(
     body: call::Body,
     bytes: usize,
     deadline: Instant,
-) -> Result<Option<Rank>, CallError> {
+) -> Result<MergeAnswer, CallError> {
     let peer = cluster.peers.get(&on).ok_or_else(|| CallError::NotSent("is no member".into()))?;
     match peer.call_on(lane, body, bytes, deadline).await? {
-        answer::Body::Merge(merged) => Ok(Some(Rank(merged.newest)).filter(|rank| rank.0 > 0)),
-        answer::Body::Hint(_) => Ok(None),
+        answer::Body::Merge(merged) => Ok(merged),
+        answer::Body::Hint(_) => Ok(MergeAnswer::default()),
         _ => Err(CallError::Lost("answered something else".into())),
     }
 }

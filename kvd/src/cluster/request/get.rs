@@ -10,7 +10,7 @@ use crate::cluster::node::peer::Peer;
 use crate::cluster::node::{Cluster, Known, Node, deadline};
 use crate::cluster::replica::damaged::read_healed;
 use crate::cluster::replica::{
-    Confirmed, ReplicaCopy, confirm, is_of_layout, merge_here, merge_on, read_hints,
+    Confirmed, ReplicaCopy, confirm, is_of_layout, merge_here, read_hints, write_on,
 };
 use crate::dynamo::history::Coverage;
 use crate::dynamo::key::Key;
@@ -24,6 +24,7 @@ use crate::dynamo::route;
 use crate::dynamo::small::SmallMap;
 use crate::dynamo::source::{Outlined, Sources};
 use crate::errors::{self, Failure, Unmet};
+use crate::storage::record;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -474,12 +475,15 @@ impl Get {
         let (key, object, deadline) = (self.key.clone(), self.read.joined().clone(), self.deadline);
         // Behind the answer it promises nothing, and may go to whom the layout has no more.
         let known = self.repair_first.map(|_| self.known.clone());
+        let has_values = |copy: &&Object| copy.siblings().keys().eq(object.siblings().keys());
+        let copy = self.read.copies().get(&on).filter(has_values);
+        let encoded = (encoded, copy.and_then(|_| record::outline_to_send(&object)));
         Box::pin(async move {
             let done = match on == node.uid {
                 true => merge_here(&node, &key, object).await.map_err(CallError::Refused),
-                false => {
-                    merge_on(&cluster, (Lane::Requests, on), &key, encoded, known, deadline).await
-                }
+                false => write_on(&cluster, (Lane::Requests, on), &key, encoded, known, deadline)
+                    .await
+                    .map(drop),
             };
             Heard::Repaired(on, done)
         })

@@ -64,6 +64,10 @@ impl Checked {
             Err(failure) if is_required => return Err(errors::not_seen(failure)),
             Err(_) => ReplicaRead { merged: Object::default(), coverage: ReadCoverage::Partial },
         };
+        // The coordinator's own copy may be missing from the read, and must not keep a value alive alone.
+        if durable_on.is_some() && !read.merged.has_value(clock::now_ms()) {
+            return Err(errors::not_one_value(self.key.bytes(), 0));
+        }
         self.intent.read = Some(Box::new(read));
         Ok(())
     }

@@ -78,6 +78,8 @@ pub(super) struct Put {
     write: Write,
     /// The object, for the other replicas, and how many live values it holds.
     object: (Bytes, u32),
+    /// The object's outline, if the replicas probably have its values.
+    outline: Option<Bytes>,
     under_way: FuturesUnordered<BoxFuture<'static, Acked>>,
     /// The highest rank of newer writes that replicas have.
     outranked_by: Option<Rank>,
@@ -109,6 +111,7 @@ impl Put {
             known,
             write,
             object,
+            outline: None,
             under_way,
             outranked_by,
             sum: None,
@@ -129,6 +132,7 @@ impl Put {
         let object = (prepared.encoded, prepared.siblings);
         let mut put = Self::new(node, checked, parties, write, object);
         (put.outranked_by, put.sum) = (prepared.outranked_by, prepared.sum);
+        put.outline = prepared.outline;
         let context = put.checked.seal(&prepared.context);
         put.conclude(steps, own_disk, (prepared.dot, context))
     }
@@ -352,7 +356,8 @@ impl Put {
 
     fn send(&self, to: Uid) -> BoxFuture<'static, Acked> {
         let cluster = Arc::clone(&self.checked.cluster);
-        let (key, object) = (self.checked.key.clone(), self.object.0.clone());
+        let (key, object) =
+            (self.checked.key.clone(), (self.object.0.clone(), self.outline.clone()));
         let (deadline, known) = (self.checked.deadline, Some(self.known.clone()));
         Box::pin(async move {
             let lane = (Lane::Requests, to);

@@ -3,9 +3,10 @@
 
 use super::encoding::{self, DecodeError};
 use super::metadata::NEVER;
-use super::{Action, Intent, Metadata, Object, Rank, Record};
+use super::{Action, Intent, Metadata, Mine, Object, Position, Rank, Record};
 use crate::dynamo::node::RequestId;
 use crate::dynamo::small::SmallMap;
+use crate::dynamo::value::Value;
 use crate::dynamo::version::{Clock, Dot};
 use bytes::{Buf, BufMut, Bytes};
 
@@ -82,6 +83,20 @@ impl Outline {
         ends.chain(self.metadata.shards_end_ms()).max().filter(|ends_ms| *ends_ms != NEVER)
     }
 
+    /// An upper bound on the time of every write that the object reflects, and on every expiry that a touch
+    /// gave to the key. `u64::MAX` if there is none: a tombstone or a counter reset has no expiry, and may be
+    /// much newer than the values beside it.
+    pub fn horizon_ms(&self) -> u64 {
+        let shards = self.metadata.counter().into_iter().flat_map(|it| it.shards.values());
+        // A concurrent touch may have shortened the window to before the shard's last add.
+        let shards = shards.map(|shard| match shard.reset == Position::default() {
+            true => shard.head.span.window.ends_ms,
+            false => NEVER,
+        });
+        let ends_ms = self.ends_ms().filter(|_| !self.has_tombstone()).unwrap_or(NEVER);
+        shards.fold(ends_ms.max(self.metadata.touched_until_ms()), u64::max)
+    }
+
     /// The one write in it, if the newest wins.
     pub fn newest(&self) -> Option<(Rank, Dot)> {
         let (dot, sibling) = self.siblings.first_key_value()?;
@@ -147,6 +162,27 @@ impl Outline {
         Some(self.object(siblings))
     }
 
+    /// Whether both have the same siblings, so that they can differ only in clock and metadata.
+    pub fn has_siblings_of(&self, other: &Self) -> bool {
+        self.siblings == other.siblings
+    }
+
+    /// The result of [`Object::merge`] for a copy with this outline and the actor `mine`. `None` if the merge
+    /// adds or removes a sibling.
+    pub fn merge(&self, mine: Option<Mine>, other: &Self) -> Option<(Self, Option<Mine>)> {
+        let mut merged = self.with_empty_values().with_mine(mine);
+        merged.merge(&other.with_empty_values());
+        Some((Self::of(&merged), merged.mine)).filter(|(merged, _)| merged.has_siblings_of(self))
+    }
+
+    /// Suitable only for a merge, which never looks at the bytes of a value.
+    fn with_empty_values(&self) -> Object {
+        self.object(self.siblings.iter().map(|(dot, it)| {
+            let value = it.has_value.then(|| Value::Plain(Bytes::new()));
+            (*dot, Record { value, ..it.emptied() })
+        }))
+    }
+
     fn object(&self, siblings: impl IntoIterator<Item = (Dot, Record)>) -> Object {
         Object::from_parts(self.clock.clone(), siblings).with_metadata(self.metadata.clone())
     }
@@ -201,7 +237,6 @@ mod tests {
     use crate::dynamo::node::Incarnation;
     use crate::dynamo::object::Minter;
     use crate::dynamo::object::tests::related_objects;
-    use crate::dynamo::value::Value;
     use crate::dynamo::version::Actor;
     use proptest::prelude::*;
 
@@ -281,6 +316,14 @@ mod tests {
                 prop_assert_eq!(outlined.merge(&b), whole.merge(&b));
                 prop_assert_eq!(outlined, whole);
             }
+        }
+
+        #[test]
+        fn outlines_merge_like_objects_unless_the_siblings_change((a, b, _) in related_objects()) {
+            let mut merged = a.clone();
+            merged.merge(&b);
+            let expected = (merged.siblings() == a.siblings()).then(|| (Outline::of(&merged), merged.mine()));
+            prop_assert_eq!(Outline::of(&a).merge(a.mine(), &Outline::of(&b)), expected);
         }
 
         #[test]

@@ -11,7 +11,7 @@ use crate::clock;
 use crate::dynamo::key::Key;
 use crate::dynamo::merkle::Digest;
 use crate::dynamo::node::Uid;
-use crate::dynamo::object::{Mine, Object};
+use crate::dynamo::object::{Mine, Object, Outline};
 use crate::dynamo::register::{Ask, Ballot, Register};
 use crate::storage::error::StoreError;
 use crate::storage::locks::{lock, read};
@@ -62,9 +62,34 @@ pub(super) fn merge(
         return Ok(());
     }
     retire::note(store, key, &copy);
-    let bytes = record::encode(&stored_key, &copy).into();
+    let amendment = match was_partial {
+        true => None, // the value in the log may be the corrupt one
+        false => batch.amendment(store, (Space::Records, &stored_key), &copy)?,
+    };
+    let bytes = amendment.unwrap_or_else(|| record::encode(&stored_key, &copy).into());
     batch.record(stored_key, bytes, is_new);
     Ok(())
+}
+
+/// Merges another replica's outline into a record in the log. Returns false, and changes nothing, if the
+/// merge needs that replica's object.
+pub(super) fn merge_outline(
+    store: &Inner,
+    batch: &mut Batch,
+    key: &Key,
+    outline: &Outline,
+) -> Result<bool, StoreError> {
+    let stored_key = Bytes::from(record::stored_key(key));
+    let stored = batch.stored(store, Space::Records, &stored_key)?;
+    let Some(local) = stored.and_then(|it| record::placed(&stored_key, &it)) else {
+        return Ok(false);
+    };
+    let Some(merged) = local.merged_with(outline) else { return Ok(false) };
+    if merged != local {
+        let pointer = merged.encode_amended(&stored_key);
+        batch.record(stored_key, pointer, false);
+    }
+    Ok(true)
 }
 
 /// Has a replica of a register promise or take something.
@@ -107,18 +132,19 @@ pub(super) fn forget_ballots(store: &Inner, batch: &mut Batch, through: u64) {
 /// has come meanwhile. In the log it is a write like any other: what comes after it is newer.
 pub(super) fn shift(store: &Inner, batch: &mut Batch, it: Moved) -> Result<(), StoreError> {
     let Moved { space, key, place, record, as_of } = it;
-    if batch.layer.of(space).contains_key(&key) || read(&store.recent).record(space, &key).is_some()
-    {
+    let is_recent = batch.layer.of(space).contains_key(&key)
+        || read(&store.recent).record(space, &key).is_some();
+    // Whatever came since and is not recent any more was brought in since.
+    if !is_recent && as_of == Some(store.brought_in.load(Ordering::Acquire)) {
+        batch.write(space, key, record);
         return Ok(());
     }
-    // Whatever came since and is not recent any more was brought in since.
-    if store.brought_in.load(Ordering::Acquire) != as_of {
-        let stored = store.shards.record(space, &key).map_err(|error| store.stop(&error))?;
-        if stored.and_then(|stored| record::place(&key, &stored)) != Some(place) {
-            return Ok(());
-        }
+    // An amendment keeps the record in its place, and must move with it.
+    let stored = batch.stored(store, space, &key)?;
+    if let Some(pointer) = stored.filter(|stored| record::place(&key, stored) == Some(place)) {
+        let record = record::resolve(&key, pointer, Some(record));
+        batch.write(space, key, record);
     }
-    batch.write(space, key, record);
     Ok(())
 }
 
@@ -146,7 +172,7 @@ pub(super) fn reap(
     only_tombstone: bool,
 ) -> Result<(), StoreError> {
     let stored_key = Bytes::from(record::stored_key(key));
-    let Some(stored) = batch.stored(store, &stored_key)? else { return Ok(()) };
+    let Some(stored) = batch.stored(store, Space::Records, &stored_key)? else { return Ok(()) };
     let there = record::derive(&stored_key, &stored);
     if (there.is_over(clock::now_ms()) || !only_tombstone) && there.digest == digest {
         if key.keyspace().is_linearizable()
@@ -175,9 +201,8 @@ pub(super) fn keep_hint(
     now_ms: u64,
 ) -> Result<(), StoreError> {
     let hint_key = hint_key(target, &record::stored_key(key));
+    let bytes_before = hint_bytes(store, batch, &hint_key)?;
     let before = batch.newest(store, Space::Hints, &hint_key)?;
-    let bytes_before =
-        before.as_ref().map_or(0, |bytes| hint_key.len() + record::length(&hint_key, bytes));
     let mut kept =
         before.map(|bytes| store.decode_or_damaged(&hint_key, bytes)).unwrap_or_default();
     if !kept.merge(object) {
@@ -186,12 +211,13 @@ pub(super) fn keep_hint(
     if mine.is_some() {
         kept = kept.with_mine(mine);
     }
+    let amendment = batch.amendment(store, (Space::Hints, &hint_key), &kept)?;
     if kept.is_partial() {
         lost_hint(store, batch, target);
         kept = kept.with_partial(false);
     }
-    let bytes = Bytes::from(record::encode(&hint_key, &kept));
-    let bytes_now = hint_key.len() + bytes.len();
+    let bytes = amendment.unwrap_or_else(|| record::encode(&hint_key, &kept).into());
+    let bytes_now = hint_key.len() + record::length(&hint_key, &bytes);
     let hint_bytes_max = store.options.hint_bytes_max;
     let totals = batch.totals(store, target);
     let after = totals.bytes + bytes_now as u64 - bytes_before as u64;
@@ -215,6 +241,12 @@ pub(super) fn keep_hint(
     Ok(())
 }
 
+/// What a hint counts for in the totals; 0 if there is none. An amendment does not change it.
+fn hint_bytes(store: &Inner, batch: &Batch, hint_key: &Bytes) -> Result<usize, StoreError> {
+    let stored = batch.stored(store, Space::Hints, hint_key)?;
+    Ok(stored.map_or(0, |stored| hint_key.len() + record::length(hint_key, &stored)))
+}
+
 /// What was kept of a key is damaged: what is missing there has to be found by comparing.
 fn lost_hint(store: &Inner, batch: &mut Batch, target: Uid) {
     batch.totals(store, target).overflowed = true;
@@ -230,7 +262,7 @@ pub(super) fn drop_hint(
     let stored_key = record::stored_key(key);
     let hint_key = hint_key(target, &stored_key);
     let Some(bytes) = batch.newest(store, Space::Hints, &hint_key)? else { return Ok(()) };
-    let length = (hint_key.len() + record::length(&hint_key, &bytes)) as u64;
+    let length = hint_bytes(store, batch, &hint_key)? as u64;
     if let Some(digest) = digest {
         match store.decode_or_damaged(&hint_key, bytes) {
             kept if kept.is_partial() => lost_hint(store, batch, target),

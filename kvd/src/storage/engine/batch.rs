@@ -61,10 +61,15 @@ impl Batch {
     }
 
     /// A key's newest record, or its place.
-    pub(super) fn stored(&self, store: &Inner, key: &Bytes) -> Result<Option<Bytes>, StoreError> {
-        match self.layer.records.get(key) {
+    pub(super) fn stored(
+        &self,
+        store: &Inner,
+        space: Space,
+        key: &Bytes,
+    ) -> Result<Option<Bytes>, StoreError> {
+        match self.layer.of(space).get(key) {
             Some(bytes) => Ok(Some(bytes.clone()).filter(|bytes| !bytes.is_empty())),
-            None => store.stored(Space::Records, key).map_err(|error| store.stop(&error)),
+            None => store.stored(space, key).map_err(|error| store.stop(&error)),
         }
     }
 
@@ -74,10 +79,24 @@ impl Batch {
         space: Space,
         key: &Bytes,
     ) -> Result<Option<Bytes>, StoreError> {
-        match self.layer.of(space).get(key) {
-            Some(bytes) => Ok(Some(bytes.clone()).filter(|bytes| !bytes.is_empty())),
-            None => store.newest(space, key).map_err(|error| store.stop(&error)),
+        let _reading = store.segments.reading();
+        let record = self.stored(store, space, key)?.map(|stored| store.resolve(key, stored));
+        record.transpose().map_err(|error| store.stop(&error))
+    }
+
+    /// The amended pointer that can be written in place of `copy`, if the stored record has the same
+    /// siblings. The caller must have found that record intact.
+    pub(super) fn amendment(
+        &self,
+        store: &Inner,
+        (space, key): (Space, &Bytes),
+        copy: &Object,
+    ) -> Result<Option<Bytes>, StoreError> {
+        if !record::is_worth_amending(copy) {
+            return Ok(None);
         }
+        let stored = self.stored(store, space, key)?;
+        Ok(stored.and_then(|stored| record::placed(key, &stored)?.amended_to(key, copy)))
     }
 
     pub(super) fn record(&mut self, key: Bytes, value: Bytes, is_new: bool) {

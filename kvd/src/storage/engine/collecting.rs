@@ -245,7 +245,7 @@ fn choose(
 }
 
 /// What of a segment the database still points to, as the segment tells.
-fn lying_in(store: &Inner, segment: u64) -> Result<Vec<Moved>, DatabaseError> {
+pub(super) fn lying_in(store: &Inner, segment: u64) -> Result<Vec<Moved>, DatabaseError> {
     let as_of = store.brought_in.load(Ordering::Acquire);
     let mut there = Vec::new();
     let reading = store.segments.reading();
@@ -268,10 +268,13 @@ fn lying_in(store: &Inner, segment: u64) -> Result<Vec<Moved>, DatabaseError> {
     let mut lying = Vec::new();
     for of in [Space::Records, Space::Hints] {
         let there = || there.iter().filter(|(space, ..)| *space == of);
-        let places = store.shards.places(of, there().map(|(_, key, ..)| &key[..]))?;
-        for ((space, key, record, at), place) in there().zip(places) {
+        let current = store.shards.records_at(of, there().map(|(_, key, ..)| &key[..]))?;
+        for ((space, key, record, at), stored) in there().zip(current) {
+            let Some(stored) = stored else { continue };
+            let place = record::place(key, &stored);
             if let Some(place) = place.filter(|it| (it.segment, it.offset.into()) == *at) {
                 let key = Bytes::copy_from_slice(key); // it will be held for longer than its segment
+                let as_of = (!record::is_amended(&stored)).then_some(as_of);
                 lying.push(Moved { space: *space, key, place, record: record.clone(), as_of });
             }
         }
@@ -282,7 +285,6 @@ fn lying_in(store: &Inner, segment: u64) -> Result<Vec<Moved>, DatabaseError> {
 /// The same as the database tells, which takes a look at every record: in the segment what is damaged hides its
 /// neighbours.
 pub(super) fn whole_lying_in(store: &Inner, segment: u64) -> Result<Vec<Moved>, DatabaseError> {
-    let as_of = store.brought_in.load(Ordering::Acquire);
     let mut lying = Vec::new();
     for (space, index) in shards::all_tables() {
         let found = store.shards.lying_in((space, index), &[segment].into(), (&[], usize::MAX))?;
@@ -290,7 +292,7 @@ pub(super) fn whole_lying_in(store: &Inner, segment: u64) -> Result<Vec<Moved>, 
             let _reading = store.segments.reading();
             let record = store.segments.read(place).ok().flatten();
             let record = record.filter(|record| record::open(&key, record.clone()).is_ok());
-            lying.extend(record.map(|record| Moved { space, key, place, record, as_of }));
+            lying.extend(record.map(|record| Moved { space, key, place, record, as_of: None }));
         }
     }
     Ok(lying)

@@ -3,11 +3,11 @@
 use crate::dynamo::key::Key;
 use crate::dynamo::merkle::Digest;
 use crate::dynamo::node::Uid;
-use crate::dynamo::object::{Action, Coordinated, Intent, Object, Rank, Seen};
+use crate::dynamo::object::{Action, Coordinated, Intent, Object, Outline, Rank, Seen};
 use crate::dynamo::register::{Ask, Refused, Register};
 use crate::dynamo::version::{Actor, Dot};
 use crate::storage::error::StoreError;
-use crate::storage::record::Place;
+use crate::storage::record::{self, Place};
 use crate::storage::wal::Space;
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
@@ -23,6 +23,8 @@ pub(super) const QUEUE_KIB_MAX: usize = 128 * 1024;
 pub struct Prepared {
     /// The encoded object, for the other replicas.
     pub encoded: Bytes,
+    /// Its encoded outline, if that is enough for a replica that is up to date.
+    pub outline: Option<Bytes>,
     /// Live values it holds.
     pub siblings: u32,
     /// The write's name.
@@ -40,6 +42,9 @@ impl Prepared {
         let is_add = matches!(intent.action, Action::Add(_));
         Self {
             encoded,
+            outline: (intent.action == Action::Touch)
+                .then(|| record::outline_to_send(&done.object))
+                .flatten(),
             siblings: done.object.value_count(now_ms) as u32,
             dot: done.dot,
             outranked_by: done.outranked_by(),
@@ -70,8 +75,8 @@ pub(super) struct Moved {
     pub(super) key: Bytes,
     pub(super) place: Place,
     pub(super) record: Bytes,
-    /// How many layers the database had got when it had this place.
-    pub(super) as_of: u64,
+    /// How many layers the database had got when it had this place. `None`: the pointer may be amended.
+    pub(super) as_of: Option<u64>,
 }
 
 pub(super) enum Job {
@@ -95,6 +100,12 @@ pub(super) enum Job {
     Merge {
         objects: Vec<(Key, Object)>,
         makes_whole: bool,
+        synced: Synced,
+    },
+    MergeOutline {
+        key: Key,
+        outline: Outline,
+        merged: oneshot::Sender<Result<bool, StoreError>>,
         synced: Synced,
     },
     /// A replica of a register is asked to promise or take something.
@@ -174,6 +185,10 @@ impl Job {
             }
             Self::Decide { decided, synced, .. } => {
                 let _ = decided.send(Err(error.clone()));
+                let _ = synced.send(Err(error));
+            }
+            Self::MergeOutline { merged, synced, .. } => {
+                let _ = merged.send(Err(error.clone()));
                 let _ = synced.send(Err(error));
             }
             Self::CountHints { done } => {

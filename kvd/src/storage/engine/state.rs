@@ -182,10 +182,14 @@ impl Inner {
 
     pub(super) fn newest(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, DatabaseError> {
         let _reading = self.segments.reading();
-        let Some(stored) = self.stored(space, key)? else { return Ok(None) };
+        self.stored(space, key)?.map(|stored| self.resolve(key, stored)).transpose()
+    }
+
+    /// The record that `stored` is or points to. The caller must have held a `Reading` since it got `stored`.
+    pub(super) fn resolve(&self, key: &[u8], stored: Bytes) -> Result<Bytes, DatabaseError> {
         match record::place(key, &stored) {
-            Some(place) => Ok(Some(self.segments.read(place)?.unwrap_or(stored))),
-            None => Ok(Some(stored)),
+            Some(place) => Ok(record::resolve(key, stored, self.segments.read(place)?)),
+            None => Ok(stored),
         }
     }
 
@@ -254,9 +258,8 @@ impl Inner {
         places.sort_unstable(); // read as they lie
         let (places, positions): (Vec<Place>, Vec<usize>) = places.into_iter().unzip();
         for (record, at) in self.segments.read_all(&places)?.into_iter().zip(positions) {
-            if let Some(record) = record {
-                found.records[at].1 = record;
-            }
+            let (key, stored) = &mut found.records[at];
+            *stored = record::resolve(key, std::mem::take(stored), record);
         }
         Ok(found)
     }

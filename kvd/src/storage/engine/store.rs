@@ -7,7 +7,7 @@ use crate::clock;
 use crate::dynamo::key::Key;
 use crate::dynamo::merkle::Digest;
 use crate::dynamo::node::{Incarnation, Uid};
-use crate::dynamo::object::{Intent, Object, Rank};
+use crate::dynamo::object::{Intent, Object, Outline, Rank};
 use crate::dynamo::version::{Actor, Dot};
 use crate::storage::disk::Room;
 use crate::storage::error::StoreError;
@@ -134,7 +134,17 @@ impl Store {
         self.submit_merge(objects, false)
     }
 
-    /// The same of the join of enough other replicas' copies: a damaged or partial copy is whole with
+    /// Merges another replica's outline into this node's copy, without reading or writing a value. The first
+    /// result is false if nothing was changed because the merge needs the whole object. The second comes when
+    /// the merged copy is on disk.
+    pub fn merge_outline(&self, key: Key, outline: Outline) -> (Answer<bool>, Answer<()>) {
+        let (merged, when_merged) = oneshot::channel();
+        let (synced, when_synced) = oneshot::channel();
+        self.inner.submit(Job::MergeOutline { key, outline, merged, synced }, 0);
+        (when_merged, when_synced)
+    }
+
+    /// [`Store::merge`] of the join of enough other replicas' copies: a damaged or partial copy is whole with
     /// it, or gone, if none of them has anything.
     pub fn make_whole(&self, key: Key, join: Object) -> Answer<()> {
         self.submit_merge(vec![(key, join)], true)

@@ -170,6 +170,11 @@ impl Store {
         Ok(derived.and_then(|derived| Some((derived.ends_ms?, derived.digest))))
     }
 
+    /// The [horizon](crate::dynamo::object::Outline::horizon_ms) of a key's current record, and its digest.
+    pub fn horizon(&self, key: &Key) -> Result<Option<(u64, Digest)>, StoreError> {
+        Ok(self.derived(key)?.map(|derived| (derived.horizon_ms, derived.digest)))
+    }
+
     fn derived(&self, key: &Key) -> Result<Option<Derived>, StoreError> {
         self.inner.working()?;
         let stored_key = record::stored_key(key);

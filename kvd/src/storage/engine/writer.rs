@@ -1,7 +1,9 @@
 //! The one thread that writes: it makes groups, appends them to the log, answers, and freezes the
 //! recent layer when it has grown enough.
 
-use super::apply::{decide, drop_hint, forget_ballots, keep_hint, merge, reap, shift, show_damage};
+use super::apply::{
+    decide, drop_hint, forget_ballots, keep_hint, merge, merge_outline, reap, shift, show_damage,
+};
 use super::batch::Batch;
 use super::job::{Job, Prepared, Queued, Synced, answer_all};
 use super::retire;
@@ -198,6 +200,12 @@ impl Writer {
                         merge(store, batch, &key, &object, makes_whole)?;
                     }
                 }
+                Job::MergeOutline { key, outline, merged, synced } => {
+                    batch.synced.push(synced);
+                    let outcome = merge_outline(store, batch, &key, &outline);
+                    let _ = merged.send(outcome.clone()); // the caller may have left
+                    outcome?;
+                }
                 Job::Decide { key, ask, decided, synced } => {
                     batch.synced.push(synced);
                     match decide(store, batch, &key, ask) {
@@ -322,7 +330,8 @@ impl Writer {
         let bytes = Bytes::from(record::encode(&stored_key, &done.object));
         let object_at = bytes.len() - done.object.encoded_len();
         let encoded = bytes.slice(object_at..);
-        batch.record(stored_key, bytes, is_new);
+        let amendment = batch.amendment(store, (Space::Records, &stored_key), &done.object)?;
+        batch.record(stored_key, amendment.unwrap_or(bytes), is_new);
         retire::note(store, key, &done.object);
         Ok(Prepared::new(encoded, &done, intent, now_ms))
     }

@@ -2,12 +2,12 @@
 
 use super::{ABSENT, Run};
 use crate::answers::{FACTS, refuses_everything, wait};
-use crate::model::{Failure, Write, after, shown, wrong};
+use crate::model::{Failure, Write, after, shown, touch_intent, touched, wrong};
 use bytes::Bytes;
 use kvd::dynamo::key::Key;
 use kvd::dynamo::merkle::Digest;
 use kvd::dynamo::node::{Incarnation, RequestId};
-use kvd::dynamo::object::{Intent, Minter, Object, Record};
+use kvd::dynamo::object::{Intent, Minter, Object, Outline, Record};
 use kvd::dynamo::value::Value;
 use kvd::dynamo::version::{Actor, Clock, Dot};
 use kvd::storage::{Answer, Prepared, StoreError, record};
@@ -19,6 +19,10 @@ const VALUE_BYTES_MAX: u64 = 20 * 1024;
 pub(super) enum Sent {
     Coordinate(Key, Intent, Actor, Answer<Prepared>, Answer<()>),
     Merge(Key, Object, Answer<()>),
+    /// A touch that this node coordinates, with its time and the new expiry.
+    Touch(Key, (u64, u64), Answer<()>),
+    /// The outline of this object.
+    Outline(Key, Object, Answer<bool>, Answer<()>),
     Reap(Key, Digest, Answer<()>),
     Hint(Key, Object, Answer<()>),
     DropHint(Key, Answer<()>),
@@ -37,6 +41,11 @@ impl Run {
 
     pub(super) fn send(&mut self) -> Sent {
         let key = self.rng.pick(&self.keys).clone();
+        if self.rng.one_in(3)
+            && let Some(sent) = self.send_touch()
+        {
+            return sent;
+        }
         match self.rng.below(16) {
             0 => return Sent::Checkpoint(self.store().checkpoint()),
             1 => {
@@ -74,6 +83,42 @@ impl Run {
         let (prepared, synced) =
             self.store().coordinate(key.clone(), intent.clone(), None, self.now_ms, actor);
         Sent::Coordinate(key, intent, actor, prepared, synced)
+    }
+
+    /// Touches a large value in one of the ways that a touch can reach a store.
+    fn send_touch(&mut self) -> Option<Sent> {
+        let is_hint = self.rng.one_in(5);
+        let copies = if is_hint { &self.hints } else { &self.copies };
+        let large = copies.iter().filter_map(|(key, copies)| {
+            let copy = copies.certain.as_ref()?;
+            (copy.encoded_len() > 1024 && copy.value_count(0) == 1).then_some((key, copy))
+        });
+        let large: Vec<(&Key, &Object)> = large.collect();
+        if large.is_empty() {
+            return None;
+        }
+        let (key, copy) = *self.rng.pick(&large);
+        // The value must not expire, by the simulated clock or by the real one that reaping uses.
+        let times = (self.now_ms, u64::MAX / 2 + self.rng.below(1 << 20));
+        let (key, object) = (key.clone(), touched(copy, times)?);
+        let way = self.rng.below(3);
+        let store = self.store();
+        Some(match way {
+            _ if is_hint => {
+                let answer = store.keep_hint(ABSENT, key.clone(), object.clone(), self.now_ms);
+                Sent::Hint(key, object, answer)
+            }
+            0 => Sent::Merge(key.clone(), object.clone(), store.merge(key, object)),
+            1 => {
+                let (merged, synced) = store.merge_outline(key.clone(), Outline::of(&object));
+                Sent::Outline(key, object, merged, synced)
+            }
+            _ => {
+                let intent = touch_intent(times.1);
+                let (_, synced) = store.coordinate(key.clone(), intent, None, times.0, Actor(0));
+                Sent::Touch(key, times, synced)
+            }
+        })
     }
 
     /// Wall clocks stand still, run, jump, and are set back.
@@ -139,7 +184,7 @@ impl Run {
     /// stopped.
     pub(super) fn settle(&mut self, sent: Vec<Sent>) -> Result<bool, Failure> {
         let mut failed = false;
-        let mut touched = BTreeSet::new();
+        let mut written = BTreeSet::new();
         for sent in sent {
             let outcome = match sent {
                 Sent::Checkpoint(answer) => {
@@ -156,13 +201,29 @@ impl Run {
                     outcome
                 }
                 Sent::Merge(key, object, answer) => {
-                    touched.insert(key.clone());
+                    written.insert(key.clone());
                     let outcome = wait(answer)?;
                     self.wrote(key, Write::Merge(object), None, outcome.is_ok())?;
                     outcome
                 }
+                Sent::Touch(key, times, answer) => match wait(answer)? {
+                    Err(StoreError::Refused(_)) => Ok(()), // an earlier write changed the siblings
+                    outcome => {
+                        written.insert(key.clone());
+                        self.wrote(key, Write::Touch(times), None, outcome.is_ok())?;
+                        outcome
+                    }
+                },
+                Sent::Outline(key, object, merged, synced) => {
+                    written.insert(key.clone());
+                    let (merged, outcome) = (wait(merged)?, wait(synced)?);
+                    if merged == Ok(true) {
+                        self.wrote(key, Write::Merge(object), None, outcome.is_ok())?;
+                    }
+                    outcome
+                }
                 Sent::Reap(key, digest, answer) => {
-                    touched.insert(key.clone());
+                    written.insert(key.clone());
                     let outcome = wait(answer)?;
                     let write = Write::Reap(key.clone(), digest);
                     self.wrote(key.clone(), write, None, outcome.is_ok())?;
@@ -187,7 +248,7 @@ impl Run {
                     outcome
                 }
                 Sent::Coordinate(key, intent, actor, prepared, synced) => {
-                    touched.insert(key.clone());
+                    written.insert(key.clone());
                     let (prepared, outcome) = (wait(prepared)?, wait(synced)?);
                     let prepared = prepared.ok();
                     if outcome.is_ok() && prepared.is_none() {
@@ -204,7 +265,7 @@ impl Run {
             }
         }
         if !failed {
-            return self.reads_agree(&touched).map(|()| true);
+            return self.reads_agree(&written).map(|()| true);
         }
         if !self.disk.is_hurt() {
             return wrong(format!("stopped on a good disk: {:?}", self.store().stopped().borrow()));

@@ -4,12 +4,13 @@ use super::{OPTIONS, key, let_go, open, put};
 use crate::clock;
 use crate::dynamo::merkle::{LEAVES, Span};
 use crate::dynamo::node::{KeyspaceId, RequestId};
-use crate::dynamo::object::{Intent, Outline, Record};
+use crate::dynamo::object::{Action, Intent, Object, Outline, Record};
 use crate::dynamo::pages::Copied;
 use crate::dynamo::value::Value;
 use crate::dynamo::version::{Actor, Clock};
 use crate::storage::engine::Store;
-use crate::storage::engine::collecting::whole_lying_in;
+use crate::storage::engine::collecting::{lying_in, whole_lying_in};
+use crate::storage::engine::job::Job;
 use crate::storage::error::StoreError;
 use crate::storage::identity::STORE_DIR;
 use crate::storage::record;
@@ -110,6 +111,84 @@ fn room_of_what_was_overwritten_and_deleted_is_given_back() {
     let_go(directory, store); // as after a kill -9
     let (_directory, store) = open(dir.path());
     has_all(&store);
+}
+
+/// Touches a key and returns the object for the other replicas.
+fn touch(store: &Store, name: &str, ends_ms: u64) -> Object {
+    let (request, ends_ms) = (RequestId(0), Some(ends_ms));
+    let record = Record { value: None, request, checksum: 0, rank: None, ends_ms };
+    let intent = Intent { action: Action::Touch, ..Intent::new(None, record) };
+    let (prepared, synced) = store.coordinate(key(name), intent, None, 1000, Actor(0));
+    synced.blocking_recv().unwrap().unwrap();
+    Object::decode(prepared.blocking_recv().unwrap().unwrap().encoded).unwrap()
+}
+
+fn copy(store: &Store, name: &str) -> Object {
+    store.read(&key(name)).unwrap().unwrap().with_mine(None)
+}
+
+#[test]
+fn a_touched_record_stays_in_place_and_is_moved_with_its_touch() {
+    for (touch_is_first, is_checkpointed) in [(true, true), (false, true), (false, false)] {
+        let dir = tempfile::tempdir().unwrap();
+        let (_directory, store) = open(dir.path());
+        put(&store, "k", &"large".repeat(1000), 1);
+        checkpoint(&store);
+        let live = store.inner.shards.lying().unwrap();
+        let segment = *live.keys().next().unwrap();
+        let before_touch = lying_in(&store.inner, segment).unwrap();
+        let touched = touch(&store, "k", 5000);
+        if is_checkpointed {
+            checkpoint(&store);
+            assert_eq!(store.inner.shards.lying().unwrap(), live);
+        }
+        let moved = match touch_is_first {
+            true => lying_in(&store.inner, segment).unwrap(),
+            false => before_touch,
+        };
+        let (done, when_done) = tokio::sync::oneshot::channel();
+        store.inner.submit(Job::Move { moved, done }, 0);
+        when_done.blocking_recv().unwrap().unwrap();
+        checkpoint(&store);
+        assert!(!store.inner.shards.lying().unwrap().contains_key(&segment));
+        assert_eq!(copy(&store, "k"), touched);
+    }
+}
+
+#[test]
+fn an_outline_is_merged_only_into_a_record_with_its_values() {
+    let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let [(_first, coordinator), (_second, replica)] = dirs.each_ref().map(|dir| open(dir.path()));
+    let merge_outline = |object: &Object| {
+        let (merged, synced) = replica.merge_outline(key("k"), Outline::of(object));
+        synced.blocking_recv().unwrap().unwrap();
+        merged.blocking_recv().unwrap().unwrap()
+    };
+    put(&coordinator, "k", &"old".repeat(1000), 1);
+    let first = touch(&coordinator, "k", 5000);
+    assert!(!merge_outline(&first));
+    assert_eq!(replica.read(&key("k")), Ok(None));
+    replica.merge(key("k"), first).blocking_recv().unwrap().unwrap();
+    let second = touch(&coordinator, "k", 6000);
+    assert!(merge_outline(&second));
+    assert_eq!(copy(&replica, "k"), second);
+    overwrite(&coordinator, "k", &"new".repeat(1000), 2);
+    assert!(!merge_outline(&touch(&coordinator, "k", 7000)));
+    assert_eq!(copy(&replica, "k"), second);
+}
+
+#[test]
+fn a_corrupt_value_behind_an_amended_pointer_is_detected_and_healed() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_directory, store) = open(dir.path());
+    let value = "precious".repeat(1000);
+    put(&store, "k", &value, 1);
+    let touched = touch(&store, "k", 5000);
+    damage(dir.path(), &value);
+    assert_eq!(store.read(&key("k")), Err(StoreError::BadRecord));
+    assert_eq!(store.prove(&[], Token(u128::MAX)).unwrap().bad.len(), 1);
+    store.make_whole(key("k"), touched.clone()).blocking_recv().unwrap().unwrap();
+    assert_eq!(copy(&store, "k"), touched);
 }
 
 #[test]
