@@ -13,7 +13,8 @@ const PROGRAM: &str = "/usr/sbin/nginx";
 /// The user and group `nobody`.
 const NOBODY: u32 = 65534;
 
-/// A response header with the number of bytes that nginx sent in each of its attempts.
+/// A response header with the number of bytes that nginx sent in each of its attempts. The
+/// number is final only for an attempt that failed.
 pub(crate) const ATTEMPTS_HEADER: &str = "x-upstream-bytes-sent";
 
 pub(crate) struct Nginx {

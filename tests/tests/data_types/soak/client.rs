@@ -67,9 +67,12 @@ impl Client {
         let answered_ms = now_ms();
         *self.statuses.lock().unwrap().entry(answer.status).or_default() += 1;
 
-        let attempts = answer.header(ATTEMPTS_HEADER).split(", ");
-        let delivered = attempts.filter(|bytes| bytes.parse().is_ok_and(|it: u64| it > 0)).count();
-        let is_in_doubt = delivered > usize::from(!matches!(answer.status, 502 | 504));
+        let sent_bytes = answer.header(ATTEMPTS_HEADER).split(", ");
+        let mut failed: Vec<u64> = sent_bytes.map(|bytes| bytes.parse().unwrap()).collect();
+        if answer.status != 502 {
+            failed.pop(); // the attempt that produced this response
+        }
+        let is_in_doubt = answer.status == 504 || failed.iter().any(|bytes| *bytes > 0);
         let is_definite = !matches!(answer.status, 429 | 502 | 503 | 504);
         let reply = Some(Reply(answer).expect_small_headers()).filter(|_| is_definite);
         Exchange { sent_ms, answered_ms, reply, is_in_doubt }

@@ -67,7 +67,7 @@ impl Store {
             return;
         };
         // Some sessions only read and touch, and so outlive their first TTL.
-        let (steps, put_percent) = if rng.percent(30) { (50, 0) } else { (rng.below(10), 40) };
+        let (steps, put_percent) = if rng.percent(10) { (50, 0) } else { (rng.below(8), 40) };
         for step in 1..=steps {
             if rng.percent(put_percent) {
                 let value = step.to_string();
