@@ -24,8 +24,6 @@ use std::path::Path;
 /// The sample called `name`, which `written` has to be the same as.
 fn sample(name: &str, written: &[u8]) -> Bytes {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/formats").join(name);
-    if !path.exists() {
-        std::fs::write(&path, written).unwrap();
     let sample = std::fs::read(path).unwrap();
     assert_eq!(written.escape_ascii().to_string(), sample.escape_ascii().to_string(), "{name}");
     sample.into()

@@ -223,7 +223,7 @@ fn an_isolated_replica_keeps_an_overwrite_while_the_others_extend_the_old_value(
                 // Until then the overwrite would be queued on a connection, and arrive after healing.
                 cluster.wait_until_up(2, &["n3"]);
                 let context = read.header("kvd-context");
-                let headers = [("kvd-context", &context[..]), ("kvd-ttl", "1s")];
+                let headers = [("kvd-context", context), ("kvd-ttl", "1s")];
                 assert_eq!(ask(n3, ("PUT", "/v1/kv/s/replaced?w=1"), &headers, b"new").status, 204);
                 // The marker has one replica and expires last, so it is removed when n3 could have
                 // removed the other two keys without asking.

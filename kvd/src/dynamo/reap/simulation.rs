@@ -20,6 +20,7 @@ const SEEDS: u64 = 5_000;
 
 /// A condition of the protocol that a run omits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[allow(clippy::enum_variant_names, reason = "each variant names the condition that is left out")]
 enum Flaw {
     /// A replica decides by its own record.
     NoMajorityOfReports,
