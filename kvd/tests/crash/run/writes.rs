@@ -227,9 +227,9 @@ impl Run {
                     let outcome = wait(answer)?;
                     let write = Write::Reap(key.clone(), digest);
                     self.wrote(key.clone(), write, None, outcome.is_ok())?;
-                    let gone = self.copies.get(&key).is_none_or(|copies| copies.certain.is_none());
-                    if outcome.is_ok() && gone {
-                        self.actors.remove(&key); // the next write of the key is by another
+                    // A removed record takes its actor with it, even if the removal is not acknowledged.
+                    if self.copy_in_writer(&key).is_ok_and(|copy| copy.is_none()) {
+                        self.actors.remove(&key);
                     }
                     outcome
                 }
@@ -302,12 +302,7 @@ impl Run {
         }
         let write = Write::Coordinate(intent);
         if let Some(prepared) = prepared {
-            let copies = self.copies.entry(key.clone()).or_default();
-            let mut local = copies.certain.clone();
-            for (write, dot) in &copies.doubtful {
-                local = after(local.as_ref(), write, *dot)?;
-            }
-            let expected = after(local.as_ref(), &write, dot)?;
+            let expected = after(self.copy_in_writer(&key)?.as_ref(), &write, dot)?;
             let found = Object::decode(prepared.encoded).unwrap();
             if Some(&found) != expected.as_ref() {
                 let (found, expected) = (shown(Some(&found)), shown(expected.as_ref()));
@@ -315,6 +310,15 @@ impl Run {
             }
         }
         self.wrote(key, write, dot, acked)
+    }
+
+    /// The copy that the writer sees, which includes the unacknowledged writes of its commit group.
+    fn copy_in_writer(&self, key: &Key) -> Result<Option<Object>, Failure> {
+        let Some(copies) = self.copies.get(key) else { return Ok(None) };
+        let mut writes = copies.doubtful.iter();
+        writes.try_fold(copies.certain.clone(), |copy, (write, dot)| {
+            after(copy.as_ref(), write, *dot)
+        })
     }
 
     fn wrote(
