@@ -215,7 +215,10 @@ async fn see_first(node: &Arc<Node>, puts: &mut [Asked], started: Instant) {
                 break;
             }
             for (place, outcome) in places.drain(..found.outcomes.len()).zip(found.outcomes) {
-                if let Some(get_outcome::Outcome::Found(reply)) = outcome.outcome {
+                // A counter's context can become stale, and only a single put reads the key again.
+                if let Some(get_outcome::Outcome::Found(reply)) = outcome.outcome
+                    && !reply.siblings.iter().any(|sibling| sibling.is_counter)
+                {
                     let put = &mut puts[place].put;
                     (put.replace, put.context) = (false, reply.context);
                 }
