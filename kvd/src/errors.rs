@@ -122,10 +122,10 @@ pub fn to_be_repeated(mut failure: Failure, context: Bytes, request_id: Bytes) -
     failure
 }
 
-/// What a write is to replace could not be read.
+/// The read that precedes a write failed.
 pub fn not_seen(failure: Failure) -> Failure {
     let mut unseen = not_applied(of_a_read(failure));
-    unseen.what = format!("what the write is to replace was not seen: {}", unseen.what);
+    unseen.what = format!("failed to read the key before writing it: {}", unseen.what);
     unseen
 }
 

@@ -256,9 +256,12 @@ fn choose<'a>(
         None if siblings.len() == 1 || complete => Ok(siblings),
         None => {
             let typed = key::typed(key);
-            let advice = format!(
+            let mut advice = format!(
                 "kvctl get {typed} --sibling 0\nkvctl get {typed} -o json\nkvctl put {typed} VALUE --resolve"
             );
+            if siblings.iter().all(crate::counter::may_be_part) {
+                advice.insert_str(0, &format!("if this is a counter: kvctl incr {typed} --by 0\n"));
+            }
             Err(several(key, siblings, &advice).state("nothing was written to stdout"))
         }
     }
