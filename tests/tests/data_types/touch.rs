@@ -274,15 +274,29 @@ fn a_touch_does_not_rewrite_a_large_value() {
         let io = std::fs::read_to_string(format!("/proc/{}/io", node.pid())).unwrap();
         io.lines().find_map(|line| line.strip_prefix("wchar: ")).unwrap().parse().unwrap()
     };
-    let written = || cluster.nodes.iter().map(written_by).sum::<usize>();
+    // Nodes fill new log segments with zeros in the background, at times that the test cannot control.
+    let preallocated_by = |node: &Node| -> usize {
+        let files = std::fs::read_dir(node.data_dir.join("store")).unwrap().map(Result::unwrap);
+        let segments = files.filter(|file| {
+            let name = file.file_name().into_string().unwrap();
+            name.starts_with("log-") || name.starts_with("spare-")
+        });
+        // A spare may be renamed during the listing.
+        segments.filter_map(|file| file.metadata().ok()).map(|it| it.len() as usize).sum()
+    };
+    let net = |node: &Node| written_by(node) as i64 - preallocated_by(node) as i64;
+    let written = || cluster.nodes.iter().map(net).sum::<i64>();
     for (keyspace, _) in KEYSPACES {
         let (key, value) = (Key::new(&cluster, keyspace, "large"), random_bytes(VALUE_BYTES));
         key.send(0, ("PUT", "w=3"), &[], &value).expect(204);
         let before = written();
         (0..TOUCHES).for_each(|touch| _ = key.touch(touch % 3, "1h").expect(204));
-        // The margin is for log segments that the nodes prepare in the background.
+        // The margin is for segments that are only partly filled when they are counted.
         let bytes = written() - before;
-        assert!(bytes < TOUCHES * VALUE_BYTES / 2, "{keyspace}: the nodes wrote {bytes} bytes");
+        assert!(
+            bytes < (TOUCHES * VALUE_BYTES / 2) as i64,
+            "{keyspace}: the nodes wrote {bytes} bytes"
+        );
         assert!(key.get_all(1).expect(200).0.body == value);
     }
 }
