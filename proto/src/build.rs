@@ -2,11 +2,10 @@
 
 use std::sync::LazyLock;
 
+pub use proto_base::PROTOCOL_LEVEL;
+
 /// The version of all programs in the workspace.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
-
-/// The highest protocol level that this build supports. See `docs/upgrades.md`.
-pub const PROTOCOL_LEVEL: u32 = 4;
 
 /// The commit this was built from, or an empty string if it is unknown.
 pub const COMMIT: &str = env!("KVD_BUILD_COMMIT");

@@ -27,8 +27,8 @@ pub mod op;
 pub mod profile;
 pub mod shell;
 pub mod tls;
-pub mod token;
-pub mod ttl;
+
+pub use proto_base::{KEY_BYTES_MAX, MESSAGE_BYTES_MAX, VALUE_BYTES_MAX, token, ttl};
 
 /// Messages, clients and servers of package `kvd.v1`.
 pub mod v1 {
@@ -44,18 +44,6 @@ pub mod v1 {
 
 /// The compiled contract, for gRPC reflection.
 pub const DESCRIPTORS: &[u8] = tonic::include_file_descriptor_set!("kvd_descriptor");
-
-/// Longest key, bytes.
-pub const KEY_BYTES_MAX: usize = 4 * 1024;
-
-/// Longest value a keyspace allows unless it says otherwise, bytes.
-pub const VALUE_BYTES_MAX: u32 = 8 * 1024 * 1024;
-
-/// Largest message any kvd reads, bytes. A replica's copy of a key is held to 32 MiB, compressed
-/// values counted as what they were, by refusing client writes that would grow it further, and a
-/// merge joins at most seven such copies (N is at most 7), so the largest legal object fits every
-/// path it must travel, stored or restored.
-pub const MESSAGE_BYTES_MAX: usize = 256 * 1024 * 1024;
 
 /// Port of a node unless it is told otherwise.
 pub const DEFAULT_PORT: u16 = 7400;

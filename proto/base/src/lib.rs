@@ -1,0 +1,21 @@
+//! The parts of the contract that do not depend on gRPC. The `proto` crate re-exports them.
+//!
+//! They are a separate crate so that the daemon's core and storage engine compile without tonic.
+
+pub mod token;
+pub mod ttl;
+
+/// The highest protocol level that this build supports. See `docs/upgrades.md`.
+pub const PROTOCOL_LEVEL: u32 = 4;
+
+/// The maximum size of a key, in bytes.
+pub const KEY_BYTES_MAX: usize = 4 * 1024;
+
+/// The maximum size of a value, in bytes. A keyspace can set a lower limit.
+pub const VALUE_BYTES_MAX: u32 = 8 * 1024 * 1024;
+
+/// The maximum size of a message between nodes, in bytes.
+///
+/// Client writes cannot grow a replica's copy of a key beyond 32 MiB (uncompressed), and a merge
+/// combines at most seven copies, because N is at most 7. The largest legal object therefore fits.
+pub const MESSAGE_BYTES_MAX: usize = 256 * 1024 * 1024;
