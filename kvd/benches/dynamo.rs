@@ -3,18 +3,18 @@
 
 use bytes::Bytes;
 use divan::{Bencher, black_box};
-use kvd::dynamo::clock::{Counter, HybridClock};
-use kvd::dynamo::compare::Descent;
-use kvd::dynamo::context::Sealer;
-use kvd::dynamo::key::Key;
-use kvd::dynamo::layout::{Conflicts, Keyspace, Layout, Member, Mode};
-use kvd::dynamo::merkle::{self, Digest, LEAVES, Leaf, Span};
-use kvd::dynamo::node::{ClusterId, Incarnation, KeyspaceId, RequestId, Uid};
-use kvd::dynamo::object::{Intent, Minter, Object, Record};
-use kvd::dynamo::preference::preference;
-use kvd::dynamo::value::Value;
-use kvd::dynamo::version::{Actor, Clock};
-use kvd::storage::record;
+use kvd_core::id::{ClusterId, Incarnation, KeyspaceId, RequestId, Uid};
+use kvd_core::key::Key;
+use kvd_core::placement::layout::{Conflicts, Keyspace, Layout, Member, Mode};
+use kvd_core::placement::preference::preference;
+use kvd_core::repair::anti_entropy::Descent;
+use kvd_core::repair::merkle::{self, Digest, LEAVES, Leaf, Span};
+use kvd_core::value::Value;
+use kvd_core::version::context::Sealer;
+use kvd_core::version::hlc::{Counter, HybridClock};
+use kvd_core::version::object::{Intent, Minter, Object, Record};
+use kvd_core::version::vector::{Actor, Clock};
+use kvd_storage::record;
 use proto::token::Token;
 
 fn main() {

@@ -8,9 +8,9 @@
 //! of its changes as varint(gap), varint(slot) each.
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
-use kvd::dynamo::layout::{Member, Table};
-use kvd::dynamo::node::Uid;
-use kvd::dynamo::plan::{bits_wanted, fair_shares, plan};
+use kvd_core::id::Uid;
+use kvd_core::placement::layout::{Member, Table};
+use kvd_core::placement::planner::{bits_wanted, fair_shares, plan};
 use std::collections::BTreeMap;
 use std::time::Instant;
 

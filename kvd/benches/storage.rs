@@ -10,16 +10,16 @@
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 use bytes::Bytes;
-use kvd::dynamo::clock::Counter;
-use kvd::dynamo::key::Key;
-use kvd::dynamo::node::{KeyspaceId, RequestId};
-use kvd::dynamo::object::{Object, Record};
-use kvd::dynamo::value::Value;
-use kvd::dynamo::version::{Actor, Clock, Dot};
-use kvd::storage::disk::{Disk, DiskFile, RealDisk, Room};
-use kvd::storage::identity::Directory;
-use kvd::storage::wal::SEGMENT_BYTES;
-use kvd::storage::{Store, StoreOptions, record};
+use kvd_core::id::{KeyspaceId, RequestId};
+use kvd_core::key::Key;
+use kvd_core::value::Value;
+use kvd_core::version::hlc::Counter;
+use kvd_core::version::object::{Object, Record};
+use kvd_core::version::vector::{Actor, Clock, Dot};
+use kvd_storage::disk::{Disk, DiskFile, RealDisk, Room};
+use kvd_storage::identity::Directory;
+use kvd_storage::wal::SEGMENT_BYTES;
+use kvd_storage::{Store, StoreOptions, record};
 use redb::{ReadableDatabase, ReadableTable, TableDefinition};
 use std::io;
 use std::path::Path;

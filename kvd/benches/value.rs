@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use divan::counter::BytesCount;
 use divan::{Bencher, black_box};
-use kvd::cluster::request::value::{compress, restore};
-use kvd::dynamo::value::Codec;
+use kvd_coordinator::value::{compress, restore};
+use kvd_core::value::Codec;
 
 /// Values of 1 KiB, 64 KiB and 1 MiB.
 const LENGTHS: [usize; 3] = [1 << 10, 64 << 10, 1 << 20];

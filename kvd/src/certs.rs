@@ -1,9 +1,9 @@
 //! `kvd certs dev`: a CA and what it signs, for trying TLS. The CA's key stays beside its certificate,
 //! so that it can sign more; whoever reads that file can make himself a node.
 
-use crate::clock;
 use crate::config::CertsFlags;
 use anyhow::{Context, bail};
+use kvd_runtime::clock;
 use proto::shell::quoted;
 use proto::tls::NODE_NAME;
 use rcgen::{

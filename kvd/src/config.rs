@@ -5,15 +5,15 @@
 pub mod memory;
 pub mod shown;
 
-use crate::cluster::heal::gc;
-use crate::cluster::heal::scrub::Pace;
-use crate::cluster::operate::disk::Watermarks;
-use crate::door::Limits;
-use crate::door::browser::{AllowedHosts, AllowedOrigins};
-use crate::dynamo::feature::Level;
-use crate::stderr::LogFormat;
-use crate::tls::TlsFiles;
 use clap::{Args, Parser, Subcommand};
+use kvd_core::membership::feature::Level;
+use kvd_maintenance::admin::disk::Watermarks;
+use kvd_maintenance::repair::gc;
+use kvd_maintenance::repair::scrub::Pace;
+use kvd_net::listener::Limits;
+use kvd_net::listener::browser::{AllowedHosts, AllowedOrigins};
+use kvd_net::tls::TlsFiles;
+use kvd_runtime::stderr::LogFormat;
 use serde::Deserialize;
 use serde::de::{self, Deserializer};
 use std::fmt;
@@ -656,7 +656,7 @@ macro_rules! deserialize_from_text {
     )*};
 }
 
-deserialize_from_text!(Listen, Advertise, Cycle, AllowedOrigins, AllowedHosts);
+deserialize_from_text!(Listen, Advertise, Cycle);
 
 #[cfg(test)]
 #[path = "../../tests/src/said.rs"]

@@ -3,8 +3,8 @@
 
 use crate::certs;
 use crate::config::DevFlags;
-use crate::stderr::say;
 use anyhow::{Context, anyhow, bail};
+use kvd_runtime::stderr::say;
 use proto::client::Client;
 use proto::dial::Dial;
 use proto::shell::quoted;

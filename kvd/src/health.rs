@@ -1,7 +1,7 @@
 //! Whether clients are served here, for load balancers and whoever else asks the standard way.
 
-use crate::cluster::node::Node;
-use crate::errors::Failure;
+use kvd_cluster::node::Node;
+use kvd_net::errors::Failure;
 use proto::v1::{admin_server, kv_server};
 use std::sync::Arc;
 use tokio::sync::Mutex;

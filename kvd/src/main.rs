@@ -1,8 +1,10 @@
 //! Flags in, exit code out: 0 after a clean stop, 2 for bad flags or configuration, 1 for the rest.
 
 use kvd::config::{CertsCommand, Cli, Command, Config, ConfigError, shown};
-use kvd::threads::workers;
-use kvd::{certs, dev, preemption, server, stderr, telemetry};
+use kvd::{certs, dev, server};
+use kvd_net::stats;
+use kvd_runtime::threads::workers;
+use kvd_runtime::{preemption, stderr};
 use std::process::ExitCode;
 
 /// Some hundredths less time for a request than with the system's, and what a flood took is given back.
@@ -28,7 +30,7 @@ fn main() -> ExitCode {
 }
 
 fn node(config: Config) -> ExitCode {
-    if let Err(error) = telemetry::start_logging(config.log_format, &config.log) {
+    if let Err(error) = stats::start_logging(config.log_format, &config.log) {
         return fail(&error, 2);
     }
     finish(block_on(server::run(config)))

@@ -1,45 +1,41 @@
 //! All wiring: start, serve, drain, stop.
 
-use crate::access::Access;
-use crate::access::audit::Caller;
 use crate::api::{AdminService, Daemon, HttpLayer, KvService, ReplicaService, Serves};
-use crate::cluster::change::Planner;
-use crate::cluster::heal::expire;
-use crate::cluster::heal::forget;
-use crate::cluster::heal::gc::Gc;
-use crate::cluster::heal::hints::Hints;
-use crate::cluster::heal::partitions;
-use crate::cluster::heal::repair::Repair;
-use crate::cluster::heal::scrub::Scrub;
-use crate::cluster::heal::tree::Tree;
-use crate::cluster::link::{self, far_end};
-use crate::cluster::members::addresses::Addresses;
-use crate::cluster::members::detector::Detector;
-use crate::cluster::members::{exchange, levels, own_address};
-use crate::cluster::moves::{self, Moves};
-use crate::cluster::node::{Node, Security};
-use crate::cluster::operate::{certs, compact, disk, status};
-use crate::cluster::request::batch::Batches;
-use crate::cluster::request::scan::Scans;
 use crate::config::{Config, memory};
-use crate::door::browser::BrowserPolicy;
-use crate::door::memory::{ClientMemory, MemoryLayer};
-use crate::door::request::Handler;
-use crate::door::serve::Server;
-use crate::door::session::LinkCaller;
-use crate::door::{Door, Entrants, Limits, Stream};
 use crate::health::Health;
-use crate::panics;
-use crate::stderr;
-use crate::storage::disk::RealDisk;
-use crate::storage::identity::{Directory, STORE_DIR};
-use crate::storage::wal::SEGMENT_BYTES;
-use crate::storage::{Store, StoreOptions, shards};
-use crate::supervisor;
-use crate::telemetry::spans;
-use crate::threads::ClientThreads;
-use crate::tls::Tls;
 use anyhow::{Context, anyhow};
+use kvd_cluster::link::{self, inbound};
+use kvd_cluster::membership::addresses::Addresses;
+use kvd_cluster::membership::detector::Detector;
+use kvd_cluster::membership::{exchange, levels, own_address};
+use kvd_cluster::node::{Node, Security};
+use kvd_coordinator::batch::Batches;
+use kvd_coordinator::scan::Scans;
+use kvd_maintenance::admin::{certs, compact, disk, status};
+use kvd_maintenance::change::Planner;
+use kvd_maintenance::rebalance::{self, Moves};
+use kvd_maintenance::repair::gc::Gc;
+use kvd_maintenance::repair::hints::Hints;
+use kvd_maintenance::repair::merkle_tree::Tree;
+use kvd_maintenance::repair::scheduler::Repair;
+use kvd_maintenance::repair::scrub::Scrub;
+use kvd_maintenance::repair::{lease_expiry, partitions, ttl_purge};
+use kvd_net::access::Access;
+use kvd_net::access::audit::Caller;
+use kvd_net::listener::browser::BrowserPolicy;
+use kvd_net::listener::memory::{ClientMemory, MemoryLayer};
+use kvd_net::listener::request::Handler;
+use kvd_net::listener::serve::Server;
+use kvd_net::listener::session::LinkCaller;
+use kvd_net::listener::{Door, Entrants, Limits, Stream};
+use kvd_net::spans;
+use kvd_net::tls::Tls;
+use kvd_runtime::threads::ClientThreads;
+use kvd_runtime::{panics, stderr, systemd};
+use kvd_storage::disk::RealDisk;
+use kvd_storage::identity::{Directory, STORE_DIR};
+use kvd_storage::wal::SEGMENT_BYTES;
+use kvd_storage::{Store, StoreOptions, shards};
 use proto::MESSAGE_BYTES_MAX;
 use proto::v1::Level;
 use proto::v1::admin_server::AdminServer;
@@ -186,7 +182,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
 
     // Heard from now on: whoever is told that the node is ready may stop it.
     let signals = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
-    supervisor::tell("READY=1");
+    systemd::tell("READY=1");
 
     let outcome = tokio::select! {
         why = told_to_stop(signals, config.stop_with_stdin) => {
@@ -199,7 +195,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
             Err(anyhow!("storage stopped: {why}"))
         }
     };
-    supervisor::tell("STOPPING=1");
+    systemd::tell("STOPPING=1");
     // A store that has stopped tells why itself.
     if outcome.is_ok() {
         node.intake.stop();
@@ -244,10 +240,10 @@ fn run_parts(node: &Arc<Node>, config: &Config) -> Arc<Daemon> {
     node.spawn(Arc::clone(&repair).run());
     node.spawn(Arc::clone(&scrub).run());
     node.spawn(Arc::clone(&gc).run());
-    node.spawn(forget::run(Arc::clone(node), Arc::clone(&tree)));
-    node.spawn(expire::run(Arc::clone(node), Arc::clone(&tree)));
-    node.spawn(moves::run(Arc::clone(&moves)));
-    node.spawn(moves::sweep(Arc::clone(&moves)));
+    node.spawn(ttl_purge::run(Arc::clone(node), Arc::clone(&tree)));
+    node.spawn(lease_expiry::run(Arc::clone(node), Arc::clone(&tree)));
+    node.spawn(rebalance::run(Arc::clone(&moves)));
+    node.spawn(rebalance::sweep(Arc::clone(&moves)));
     node.spawn(partitions::count(Arc::clone(node)));
     node.spawn(compact::watch(Arc::clone(node)));
     node.spawn(disk::watch(Arc::clone(node), config.watermarks));
@@ -396,7 +392,7 @@ async fn serve_metrics(server: Server<impl Handler>, entrants: Entrants) {
 async fn serve_links(daemon: Arc<Daemon>, mut callers: mpsc::Receiver<LinkCaller<Stream>>) {
     while let Some(caller) = callers.recv().await {
         let node = Arc::clone(&daemon.node);
-        daemon.node.spawn(far_end::greet(node, Arc::clone(&daemon), caller));
+        daemon.node.spawn(inbound::greet(node, Arc::clone(&daemon), caller));
     }
 }
 

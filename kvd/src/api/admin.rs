@@ -3,26 +3,26 @@
 use super::caller::{check, check_admin, check_known, check_known_to, session};
 use super::daemon::Daemon;
 use super::reply::{respond, respond_to_read};
-use crate::access::Right;
-use crate::access::audit::Caller;
-use crate::cluster::change::{ops, plans};
-use crate::cluster::heal::partitions;
-use crate::cluster::members::forming;
-use crate::cluster::node::lane::Lane;
-use crate::cluster::node::presence::state_of;
-use crate::cluster::node::wire::{keyspace_to_wire, layout_ref};
-use crate::cluster::node::{Node, deadline};
-use crate::cluster::operate::{certs, compact, drain, events, rollcall, safety, view};
-use crate::cluster::replica::read_copy;
-use crate::cluster::request::{value, wire_dot};
-use crate::door::session::Session;
-use crate::door::timeout::timeout_ms;
-use crate::dynamo::key::Key;
-use crate::dynamo::object::Object;
-use crate::dynamo::preference::preference;
-use crate::errors::{self, Failure};
 use bytes::Bytes;
 use futures_util::Stream;
+use kvd_cluster::membership::forming;
+use kvd_cluster::node::lane::Lane;
+use kvd_cluster::node::presence::state_of;
+use kvd_cluster::node::wire::{keyspace_to_wire, layout_ref};
+use kvd_cluster::node::{Node, deadline};
+use kvd_cluster::replica::read_copy;
+use kvd_coordinator::{value, wire_dot};
+use kvd_core::key::Key;
+use kvd_core::placement::preference::preference;
+use kvd_core::version::object::Object;
+use kvd_maintenance::admin::{certs, compact, drain, events, rollcall, safety, view};
+use kvd_maintenance::change::{ops, plans};
+use kvd_maintenance::repair::partitions;
+use kvd_net::access::Right;
+use kvd_net::access::audit::Caller;
+use kvd_net::errors::{self, Failure};
+use kvd_net::listener::session::Session;
+use kvd_net::listener::timeout::timeout_ms;
 use prost::Message;
 use proto::token::Token;
 use proto::v1::admin_server::Admin;
@@ -442,7 +442,7 @@ fn copy_reply(node: String, copy: &Object, values: Vec<Bytes>) -> ReadCopyReply 
         value,
         written_at_ms: dot.counter.ms(),
     });
-    let visible = copy.visible(crate::clock::now_ms(), |_| 0).into_iter();
+    let visible = copy.visible(kvd_runtime::clock::now_ms(), |_| 0).into_iter();
     let counter = visible.filter(|it| it.is_counter).map(|sum| Copy {
         dot: Some(wire_dot(sum.dot)),
         tombstone: false,

@@ -1,9 +1,9 @@
 //! Who makes a request, and what that one may do.
 
-use crate::access::Right;
-use crate::cluster::node::Node;
-use crate::door::session::Session;
-use crate::errors::Failure;
+use kvd_cluster::node::Node;
+use kvd_net::access::Right;
+use kvd_net::errors::Failure;
+use kvd_net::listener::session::Session;
 use std::sync::Arc;
 use tonic::{Extensions, Request, Status};
 

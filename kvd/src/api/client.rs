@@ -5,19 +5,19 @@
 
 use super::caller::session;
 use super::daemon::Daemon;
-use crate::access::Right;
-use crate::cluster::node::Node;
-use crate::cluster::operate::hot;
-use crate::cluster::request::{get, put};
-use crate::door::intake::Admitted;
-use crate::door::memory::Lease;
-use crate::door::timeout::timeout_ms;
-use crate::door::{failures, trace};
-use crate::errors::{self, Failure};
-use crate::telemetry::requests::Kind;
-use crate::{clock, panics};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use kvd_cluster::node::Node;
+use kvd_coordinator::{get, put};
+use kvd_maintenance::admin::hot;
+use kvd_net::access::Right;
+use kvd_net::errors::{self, Failure};
+use kvd_net::listener::admission::Admitted;
+use kvd_net::listener::memory::Lease;
+use kvd_net::listener::timeout::timeout_ms;
+use kvd_net::listener::{failures, trace};
+use kvd_net::stats::requests::Kind;
+use kvd_runtime::{clock, panics};
 use proto::v1::{
     AddReply, AddRequest, DeleteRequest, GetManyReply, GetManyRequest, GetReply, GetRequest,
     PutManyReply, PutManyRequest, PutOutcome, PutRequest, ScanReply, ScanRequest, TouchRequest,

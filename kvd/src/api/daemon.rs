@@ -1,14 +1,14 @@
 //! All that goes on in a node, for whoever asks about it.
 
-use crate::cluster::change::Planner;
-use crate::cluster::heal::gc::Gc;
-use crate::cluster::heal::hints::Hints;
-use crate::cluster::heal::scrub::Scrub;
-use crate::cluster::heal::tree::Tree;
-use crate::cluster::members::detector::Detector;
-use crate::cluster::node::Node;
-use crate::cluster::request::batch::Batches;
-use crate::cluster::request::scan::Scans;
+use kvd_cluster::membership::detector::Detector;
+use kvd_cluster::node::Node;
+use kvd_coordinator::batch::Batches;
+use kvd_coordinator::scan::Scans;
+use kvd_maintenance::change::Planner;
+use kvd_maintenance::repair::gc::Gc;
+use kvd_maintenance::repair::hints::Hints;
+use kvd_maintenance::repair::merkle_tree::Tree;
+use kvd_maintenance::repair::scrub::Scrub;
 use std::sync::Arc;
 
 /// A node and all its parts.

@@ -3,26 +3,27 @@
 use super::caller::session;
 use super::daemon::Daemon;
 use super::reply::respond;
-use crate::cluster::change::sizes_here;
-use crate::cluster::heal::partitions;
-use crate::cluster::link::far_end::{self, Answers, FarEnd, part_ended};
-use crate::cluster::link::messages::{Receiving, Sending};
-use crate::cluster::members::{exchange, forming, levels};
-use crate::cluster::moves::may_compare;
-use crate::cluster::node::Cluster;
-use crate::cluster::node::lane::Lane;
-use crate::cluster::node::wire::{layout_id, version};
-use crate::cluster::operate::{certs, compact, drain, events, hot};
-use crate::cluster::replica::{answers, damaged, decide, many};
-use crate::cluster::request::{put, register, scan};
-use crate::door::failures::{self, contain};
-use crate::door::slow::{Part, Task};
-use crate::door::trace::Trace;
-use crate::dynamo::node::KeyspaceId;
-use crate::errors::{self, Failure};
-use crate::{clock, panics};
 use bytes::Bytes;
 use futures_util::Stream;
+use kvd_cluster::link::inbound::{self, Answers, FarEnd, part_ended};
+use kvd_cluster::link::messages::{Receiving, Sending};
+use kvd_cluster::membership::{exchange, forming, levels};
+use kvd_cluster::node::Cluster;
+use kvd_cluster::node::lane::Lane;
+use kvd_cluster::node::wire::{layout_id, version};
+use kvd_cluster::proposer;
+use kvd_cluster::replica::{acceptor, corrupt, handlers, many};
+use kvd_coordinator::{put, scan};
+use kvd_core::id::KeyspaceId;
+use kvd_maintenance::admin::{certs, compact, drain, events, hot};
+use kvd_maintenance::change::sizes_here;
+use kvd_maintenance::rebalance::may_compare;
+use kvd_maintenance::repair::partitions;
+use kvd_net::errors::{self, Failure};
+use kvd_net::listener::failures::{self, contain};
+use kvd_net::listener::slow::{Part, Task};
+use kvd_net::listener::trace::Trace;
+use kvd_runtime::{clock, panics};
 use proto::v1::replica_server::Replica;
 use proto::v1::{
     AdoptReply, AdoptRequest, BeatAnswer, Call, CoordinateCall, GossipAnswer, GossipCall,
@@ -83,7 +84,7 @@ impl Replica for ReplicaService {
         let (replies, stream) = mpsc::channel(4);
         let (this, daemon) = (Arc::clone(&node), Arc::clone(&self.daemon));
         let (calls, replies) = (Receiving::Grpc(calls.into_inner()), Sending::Grpc(replies));
-        node.spawn(far_end::serve(this, daemon, calls, replies));
+        node.spawn(inbound::serve(this, daemon, calls, replies));
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
     }
 }
@@ -143,7 +144,7 @@ impl Daemon {
         let ids: Vec<u64> = asks.iter().map(|(id, _)| *id).collect();
         let work = panics::contain(Box::pin(async move {
             asks.iter().for_each(|(_, ask)| panics::inject("replica", &ask.key));
-            answers::merge_all(&node, from, asks).await
+            handlers::merge_all(&node, from, asks).await
         }));
         let fail_all = |_| ids.into_iter().map(|id| (id, Err(failures::panicked()))).collect();
         let work = async move { work.await.unwrap_or_else(fail_all) };
@@ -161,7 +162,7 @@ impl Daemon {
         let began = clock::now();
         let outcome = panics::contain_sync(|| {
             panics::inject("replica", &ask.key);
-            answers::read(&self.node, cluster, ask)
+            handlers::read(&self.node, cluster, ask)
         });
         let outcome =
             outcome.unwrap_or_else(|_| Some(Err(errors::of_a_read(failures::panicked()))))?;
@@ -183,8 +184,8 @@ impl Daemon {
         let (node, from) = (Arc::clone(&self.node), link.from);
         let patience = Duration::from_millis(deadline_ms.into());
         let lane = if link.is_bulk { Lane::Bulk } else { Lane::Requests };
-        let until = damaged::patience(clock::now() + patience);
-        let work = async move { answers::read_later(&node, from, ask, (lane, until)).await };
+        let until = corrupt::patience(clock::now() + patience);
+        let work = async move { handlers::read_later(&node, from, ask, (lane, until)).await };
         link.later_part(id, patience, part, contain(work)).await;
     }
 
@@ -210,7 +211,7 @@ impl Daemon {
                 link.answer(id, Ok(answer::Body::Hints(self.hints.here(&ask)))).await;
             }
             Some(call::Body::Hint(ask)) => {
-                let work = async move { answers::keep_hint(&node, ask).await };
+                let work = async move { handlers::keep_hint(&node, ask).await };
                 link.later_part(id, patience, part, contain(work)).await;
             }
             Some(call::Body::Scrub(ask)) => {
@@ -308,12 +309,12 @@ impl Daemon {
                 link.later_part(id, patience, part, contain(work)).await;
             }
             Some(call::Body::Decide(ask)) if ask.settle => {
-                let work = async move { register::settle(&node, ask, patience).await };
+                let work = async move { proposer::settle(&node, ask, patience).await };
                 link.later_part(id, patience, part, contain(work)).await;
             }
             Some(call::Body::Decide(ask)) => {
                 let from = link.from;
-                let work = async move { decide::asked(&node, from, ask).await };
+                let work = async move { acceptor::asked(&node, from, ask).await };
                 link.later_part(id, patience, part, contain(work)).await;
             }
             Some(call::Body::Coordinate(ask)) => {

@@ -1,7 +1,7 @@
 //! Replies, and errors as they travel.
 
-use crate::door::memory::AnswerBytes;
-use crate::errors::Failure;
+use kvd_net::errors::Failure;
+use kvd_net::listener::memory::AnswerBytes;
 use prost::Message;
 use tonic::{Response, Status};
 

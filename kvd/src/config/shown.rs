@@ -1,11 +1,11 @@
 //! `kvd config`: what a node would start with, and where each setting comes from.
 
 use super::{Cli, Config, ConfigCommand, File, Flags, memory};
-use crate::access::Access;
-use crate::tls::Tls;
 use anyhow::Context;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command};
+use kvd_net::access::Access;
+use kvd_net::tls::Tls;
 use std::fmt::Write;
 use std::path::Path;
 

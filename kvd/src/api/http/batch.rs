@@ -3,19 +3,19 @@
 use super::headers::{Operation, Options};
 use super::kv::{bytes, empty_context, line, read_whole};
 use super::query::Parameters;
-use crate::access::Right;
 use crate::api::caller::check_http;
 use crate::api::client;
 use crate::api::daemon::Daemon;
-use crate::cluster::request::batch::KEYS_MAX;
-use crate::door::protocol::{Protocol, to_json};
-use crate::dynamo::quorum::Quorum;
-use crate::errors::{self, Failure};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use http::request::Parts;
 use http::{HeaderName, Response, StatusCode};
+use kvd_coordinator::batch::KEYS_MAX;
+use kvd_core::quorum::sizes::Quorum;
+use kvd_net::access::Right;
+use kvd_net::errors::{self, Failure};
+use kvd_net::listener::protocol::{Protocol, to_json};
 use proto::v1::{
     ErrorDetail, GetManyRequest, PutManyRequest, PutRequest, ScanItem, get_outcome, put_outcome,
 };

@@ -1,11 +1,11 @@
 //! Request options in HTTP headers. Each operation lists the options it supports, and a request with
 //! any other option is rejected before it has an effect.
 
-use crate::door::protocol::{CONTEXT, REQUEST_ID};
-use crate::errors::{self, Failure};
 use bytes::Bytes;
 use http::header::{CONTENT_RANGE, IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE};
 use http::{HeaderMap, HeaderName, HeaderValue};
+use kvd_net::errors::{self, Failure};
+use kvd_net::listener::protocol::{CONTEXT, REQUEST_ID};
 use proto::{context, ttl};
 
 /// Marks a write whose earlier attempt had an unknown outcome.

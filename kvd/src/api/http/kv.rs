@@ -3,19 +3,9 @@
 use super::headers::{Operation, Options, Tags};
 use super::query::{Parameters, Target};
 use super::{batch, not_allowed};
-use crate::access::Right;
 use crate::api::caller::check_http;
 use crate::api::daemon::Daemon;
 use crate::api::kv::followed;
-use crate::cluster::node::Node;
-use crate::cluster::request::register::union_of_contexts;
-use crate::door::memory::AnswerBytes;
-use crate::door::protocol::{CONTEXT, KV_PATH, Protocol, json_answer};
-use crate::door::slow::Asked;
-use crate::dynamo::feature::Feature;
-use crate::dynamo::key::Key;
-use crate::dynamo::version::Clock;
-use crate::errors::{self, Failure, key_text};
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use bytes::{Bytes, BytesMut};
@@ -23,6 +13,16 @@ use http::header::{CACHE_CONTROL, CONTENT_LENGTH, CONTENT_TYPE, ETAG};
 use http::request::Parts;
 use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
+use kvd_cluster::node::Node;
+use kvd_coordinator::register::union_of_contexts;
+use kvd_core::key::Key;
+use kvd_core::membership::feature::Feature;
+use kvd_core::version::vector::Clock;
+use kvd_net::access::Right;
+use kvd_net::errors::{self, Failure, key_text};
+use kvd_net::listener::memory::AnswerBytes;
+use kvd_net::listener::protocol::{CONTEXT, KV_PATH, Protocol, json_answer};
+use kvd_net::listener::slow::Asked;
 use proto::v1::{
     AddRequest, DeleteRequest, GetRequest, OnlyIf, PutRequest, ScanItem, ScanRequest, Sibling,
     TouchRequest, WriteReply,

@@ -1,12 +1,12 @@
 //! A node's metrics as Prometheus reads them. `docs/metrics.md` says what each tells.
 
 use crate::api::daemon::Daemon;
-use crate::clock;
-use crate::cluster::operate::view::cluster_view;
-use crate::dynamo::node::Uid;
-use crate::telemetry::Latencies;
-use crate::telemetry::requests::{Kind, Tally};
-use crate::{health, panics};
+use crate::health;
+use kvd_core::id::Uid;
+use kvd_maintenance::admin::view::cluster_view;
+use kvd_net::stats::requests::{Kind, Tally};
+use kvd_runtime::metrics::Latencies;
+use kvd_runtime::{clock, panics};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeLabelSet, NoLabelSet};

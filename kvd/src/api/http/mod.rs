@@ -8,12 +8,12 @@ mod query;
 
 use super::caller::session;
 use super::daemon::Daemon;
-use crate::door::protocol::{KV_PATH, Protocol, is_grpc_path};
-use crate::errors::{self, Failure};
 use crate::health;
 use futures_util::future::{BoxFuture, Either};
 use http::header::{ALLOW, CACHE_CONTROL, CONTENT_TYPE};
 use http::{HeaderValue, Method, Request, Response, StatusCode};
+use kvd_net::errors::{self, Failure};
+use kvd_net::listener::protocol::{KV_PATH, Protocol, is_grpc_path};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use tonic::body::Body;

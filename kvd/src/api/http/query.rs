@@ -1,8 +1,8 @@
 //! What a URL asks for: keyspace and key of its path, and parameters. What is not understood is refused,
 //! never passed over.
 
-use crate::errors::{self, Failure};
 use bytes::Bytes;
+use kvd_net::errors::{self, Failure};
 use std::collections::BTreeMap;
 use std::str::FromStr;
 use std::time::Duration;

@@ -3,10 +3,10 @@
 
 use crate::api::client;
 use crate::api::daemon::Daemon;
-use crate::door::slow::{Asked, Parts};
-use crate::door::trace::Trace;
-use crate::errors::Failure;
 use bytes::Bytes;
+use kvd_net::errors::Failure;
+use kvd_net::listener::slow::{Asked, Parts};
+use kvd_net::listener::trace::Trace;
 use proto::v1::{
     AddReply, AddRequest, DeleteRequest, GetManyReply, GetManyRequest, GetReply, GetRequest,
     PutManyReply, PutManyRequest, PutRequest, ScanReply, ScanRequest, TouchRequest, WriteReply,
@@ -110,7 +110,7 @@ pub(in crate::api) fn trace(from: &Extensions) -> Option<Trace> {
     from.get().copied()
 }
 
-/// See [`crate::door::slow::SlowRequests::watch`].
+/// See [`kvd_net::listener::slow::SlowRequests::watch`].
 pub(in crate::api) async fn follow<T>(
     daemon: &Daemon,
     trace: Option<Trace>,

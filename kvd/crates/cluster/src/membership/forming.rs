@@ -1,0 +1,194 @@
+//! Making a cluster of blank nodes, and being given one.
+
+use super::documents::{self, Heard};
+use super::exchange::{learn_locked, settle};
+use super::levels;
+use crate::node::peer::Peer;
+use crate::node::wire::keyspace_from_wire;
+use crate::node::{Cluster, Node};
+use kvd_core::id::{ClusterId, Uid};
+use kvd_core::membership::feature;
+use kvd_core::placement::history::History;
+use kvd_core::placement::layout::{Keyspace, Layout, Member};
+use kvd_net::errors::{self, Failure};
+use kvd_runtime::clock;
+use proto::v1::replica_client::ReplicaClient;
+use proto::v1::{
+    AdoptRequest, ErrorCode, IdentifyReply, IdentifyRequest, InitClusterRequest, Level, NewMember,
+    Outcome,
+};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tonic::transport::Channel;
+
+/// A blank node is asked, and given its cluster, within so long.
+const INVITE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How long making a cluster waits for its nodes to reach each other.
+const MEET_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Makes a cluster of blank nodes, this one among them.
+pub async fn init(node: &Arc<Node>, request: InitClusterRequest) -> Result<(), Failure> {
+    let changing = node.layouts.changing.lock().await;
+    if let Ok(cluster) = node.cluster() {
+        let what =
+            format!("this node already belongs to cluster {}", cluster.layout.cluster_name());
+        return Err(errors::cluster_exists(what));
+    }
+    let members = identify_all(node, &request.members).await?;
+    let level = members.iter().map(|it| it.level).fold(node.features.supported, Ord::min);
+    let members: Vec<Member> = members.into_iter().map(|it| it.member).collect();
+    if !members.iter().any(|member| member.uid == node.uid) {
+        let why = format!("ask one of them, or add this node, {}", node.address);
+        return Err(errors::argument("the node that is asked is not among the members", why));
+    }
+    let default = default_keyspace(request.default_keyspace, members.len())?;
+    let layout =
+        Layout::genesis(&request.name, members, default).map_err(|e| errors::layout_refused(&e))?;
+    let id = ClusterId(clock::random_u128());
+    let secret = clock::random_u128().to_be_bytes();
+    levels::initialize(node, level).await?;
+    settle(node, id, secret, History::new(layout)).await?;
+    let cluster = node.cluster()?;
+    node.events.add(Level::Ok, format!("cluster {} made, id {id}", request.name));
+    drop(changing);
+    // Each link finds its peer blank, and invites it.
+    wait_until_met(&cluster).await
+}
+
+async fn wait_until_met(cluster: &Cluster) -> Result<(), Failure> {
+    let until = clock::now() + MEET_TIMEOUT;
+    loop {
+        let Some(absent) = cluster.peers.values().find(|peer| !peer.is_usable()) else {
+            return Ok(());
+        };
+        if clock::now() > until {
+            let name = cluster.name_of(absent.uid);
+            let mut failure = errors::node_unreachable(&name, &absent.health().why);
+            failure.outcome = Outcome::Applied.into();
+            failure.state =
+                format!("the cluster is made; {name} is given it as soon as it answers");
+            return Err(failure);
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+/// Bytes of a node's disk, and of those, used; no bytes: not known.
+pub type Disk = (u64, u64);
+
+/// A blank node that is to become a member.
+pub struct Candidate {
+    /// Its entry in the layout.
+    pub member: Member,
+    /// Its disk.
+    pub disk: Disk,
+    /// The highest protocol level it supports.
+    pub level: feature::Level,
+}
+
+/// Identifies the nodes at these addresses, which must be blank.
+pub async fn identify_all(node: &Node, members: &[NewMember]) -> Result<Vec<Candidate>, Failure> {
+    let asking = members.iter().map(|member| async move {
+        let identity = identify(node, &member.address).await;
+        let who = format!("{} at {}", member.name, member.address);
+        let identity: IdentifyReply =
+            identity.map_err(|why| errors::node_unreachable(&who, &why))?;
+        if !identity.cluster_id.is_empty() {
+            return Err(errors::cluster_exists(format!("{who} already belongs to a cluster")));
+        }
+        let uid =
+            Uid::from_slice(&identity.uid).ok_or_else(|| errors::internal("a uid has 16 bytes"))?;
+        let (total, free) = (identity.disk_total_bytes, identity.disk_free_bytes);
+        let zone = if member.zone.is_empty() { "default".into() } else { member.zone.clone() };
+        let (name, address) = (member.name.clone(), member.address.clone());
+        let member = Member { uid, name, address, zone, weight: member.weight.max(1) };
+        let level = feature::Level::from_wire(identity.protocol_level);
+        Ok(Candidate { member, disk: (total, total.saturating_sub(free)), level })
+    });
+    futures_util::future::join_all(asking).await.into_iter().collect()
+}
+
+fn default_keyspace(
+    asked: Option<proto::v1::Keyspace>,
+    members: usize,
+) -> Result<Keyspace, Failure> {
+    let asked = asked.unwrap_or_default();
+    let n = if asked.n == 0 { members.clamp(1, 3) as u32 } else { asked.n };
+    let majority = n / 2 + 1;
+    keyspace_from_wire(proto::v1::Keyspace {
+        name: "default".into(),
+        n,
+        r: if asked.r == 0 { majority } else { asked.r },
+        w: if asked.w == 0 { majority } else { asked.w },
+        ..asked
+    })
+}
+
+async fn replica_client(node: &Node, address: &str) -> Result<ReplicaClient<Channel>, String> {
+    let dial = node.security.dial(address);
+    let channel = dial.channel(address, INVITE_TIMEOUT, |it| it.timeout(INVITE_TIMEOUT)).await;
+    let channel = channel.map_err(|refused| refused.why)?;
+    Ok(ReplicaClient::new(channel))
+}
+
+async fn identify(node: &Node, address: &str) -> Result<IdentifyReply, String> {
+    let mut client = replica_client(node, address).await?;
+    let reply = client.identify(IdentifyRequest {}).await;
+    Ok(reply.map_err(|status| status.message().to_owned())?.into_inner())
+}
+
+/// Gives a blank member the cluster; says why it could not.
+pub async fn invite(node: &Arc<Node>, peer: &Peer) -> Result<(), String> {
+    let cluster = node.cluster().map_err(|blank| blank.what)?;
+    let request = AdoptRequest {
+        cluster_id: cluster.id.to_bytes().to_vec().into(),
+        cluster_name: cluster.layout.cluster_name().to_owned(),
+        secret: cluster.secret.to_vec().into(),
+        history: Some(documents::told(&cluster.history, &BTreeSet::new())),
+        expected_uid: peer.uid.to_bytes().to_vec().into(),
+        active_level: node.features.active().0,
+    };
+    let mut client = replica_client(node, &peer.address).await?;
+    let adopted = client.adopt(request).await;
+    adopted.map_err(|status| match proto::error::detail(&status) {
+        Some(detail) if detail.code() == ErrorCode::Stranger => {
+            let (name, address) = (cluster.name_of(peer.uid), &peer.address);
+            format!(
+                "a blank kvd runs at {address}: the data of {name} is gone; try kvctl nodes replace {name} --dead --with {name}-new={address}"
+            )
+        }
+        _ => status.message().to_owned(),
+    })?;
+    Ok(())
+}
+
+/// Takes the cluster another node gives this blank one.
+pub async fn adopt(node: &Arc<Node>, request: AdoptRequest) -> Result<(), Failure> {
+    let malformed = |what| errors::argument("the invitation is malformed", what);
+    let id =
+        ClusterId::from_slice(&request.cluster_id).ok_or_else(|| malformed("its cluster id"))?;
+    let secret = request.secret[..].try_into().map_err(|_| malformed("its secret"))?;
+    let history = request.history.ok_or_else(|| malformed("its layouts"))?;
+    let history = match documents::heard(&history, |_| None) {
+        Ok(Heard::All(history)) => history,
+        Ok(Heard::Missing(_)) => return Err(malformed("its layouts")),
+        Err(why) => return Err(errors::argument("the invitation is malformed", why)),
+    };
+    let is_member = history.members().iter().any(|member| member.uid == node.uid);
+    if request.expected_uid[..] != node.uid.to_bytes() || !is_member {
+        return Err(errors::stranger("the invitation is for another node"));
+    }
+    let _changing = node.layouts.changing.lock().await;
+    if let Ok(cluster) = node.cluster() {
+        if cluster.id == id {
+            return learn_locked(node, &cluster, &history).await;
+        }
+        return Err(errors::cluster_exists("this node already belongs to another cluster"));
+    }
+    levels::initialize(node, feature::Level::from_wire(request.active_level)).await?;
+    settle(node, id, secret, history).await?;
+    node.events.add(Level::Ok, format!("joined cluster {}, id {id}", request.cluster_name));
+    Ok(())
+}

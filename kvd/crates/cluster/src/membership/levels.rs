@@ -1,0 +1,263 @@
+//! Spreads the members' protocol levels and activates the highest one they all support. Drives
+//! `dynamo::feature`.
+//!
+//! A heartbeat carries its sender's announcement and a digest of all the announcements it knows. When
+//! digests differ, a node exchanges announcements with one such peer at a time, so they also reach
+//! members that have no direct link to their author.
+
+use crate::node::features::require_admitted;
+use crate::node::peer::Peer;
+use crate::node::{Cluster, Node, presence};
+use kvd_core::id::Uid;
+use kvd_core::membership::feature::{Announcement, Level, Readiness};
+use kvd_net::errors::{self, Failure};
+use kvd_runtime::clock;
+use prost::Message;
+use proto::v1::{self, Beat, Stamp, answer, call};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The minimum interval between two rounds, and so between two exchanges.
+const ROUND_INTERVAL: Duration = Duration::from_millis(250);
+
+const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Longer versions and commits are truncated.
+const BUILD_CHARS_MAX: usize = 64;
+
+/// Loads the persisted announcements of the current members.
+pub fn load(node: &Node) {
+    let Ok(cluster) = node.cluster() else { return };
+    for uid in cluster.peers.keys() {
+        // A store that fails stops the node, and a missing announcement only delays activation.
+        let stored = node.store.fact(&fact_name(*uid)).ok().flatten();
+        let stored = stored.and_then(|bytes| v1::Announcement::decode(&bytes[..]).ok());
+        if let Some(stored) = stored {
+            node.features.restore(*uid, from_wire(&stored));
+        }
+    }
+}
+
+/// Exchanges announcements and activates levels until the node stops. Idle while nothing changes.
+pub async fn run(node: Arc<Node>) {
+    let mut layouts = node.layouts.changes();
+    loop {
+        let is_pending = match node.cluster() {
+            Ok(cluster) => round(&node, &cluster).await,
+            Err(_) => false,
+        };
+        tokio::time::sleep(ROUND_INTERVAL).await;
+        if !is_pending {
+            tokio::select! {
+                () = node.features.changed.notified() => {}
+                _ = layouts.changed() => {}
+            }
+        }
+    }
+}
+
+/// Returns whether another round is needed even if nothing changes.
+async fn round(node: &Arc<Node>, cluster: &Cluster) -> bool {
+    let features = &node.features;
+    let own = Announcement {
+        start: node.identity.start().count,
+        level: features.supported,
+        version: proto::build::VERSION.into(),
+        commit: proto::build::COMMIT.into(),
+    };
+    features.restore(node.uid, own);
+    let (lowest, former_members) = features.refresh(cluster, node.uid);
+    for uid in former_members {
+        drop(node.store.put_fact(&fact_name(uid), Vec::new()));
+    }
+
+    let differs = |peer: &&Arc<Peer>| {
+        peer.is_usable() && peer.announcements_digest().is_some_and(|it| it != features.digest())
+    };
+    let differing: Vec<&Arc<Peer>> = cluster.peers.values().filter(differs).collect();
+    if !differing.is_empty() {
+        exchange(node, differing[clock::random_u64() as usize % differing.len()]).await;
+        return true;
+    }
+    if lowest <= features.active() {
+        return false;
+    }
+    if let Err(failure) = try_to_activate(node, cluster, lowest).await {
+        tracing::warn!(why = failure.why, "failed to activate protocol level {lowest}");
+    }
+    true
+}
+
+async fn try_to_activate(
+    node: &Arc<Node>,
+    cluster: &Cluster,
+    lowest: Level,
+) -> Result<(), Failure> {
+    // With the lock held, no member can be added between the decision and the activation.
+    let _changing = node.layouts.changing.lock().await;
+    let layout = cluster.layout.id();
+    if node.cluster()?.layout.id() != layout {
+        return Ok(());
+    }
+    let agrees = |peer: &Arc<Peer>| match peer.is_usable() {
+        true => {
+            peer.announcements_digest() == Some(node.features.digest())
+                && peer.layout().is_some_and(|theirs| theirs.id[..] == layout.to_bytes())
+        }
+        // Just after a start, a peer without a link may be up and running another build.
+        false => !peer.is_new(),
+    };
+    let readiness = Readiness {
+        lowest,
+        members: cluster.peers.len() + 1,
+        up: presence::up(node, cluster).len(),
+        peers_agree: cluster.peers.values().all(agrees),
+    };
+    match readiness.level_to_activate(node.features.active()) {
+        Some(level) => activate(node, level).await,
+        None => Ok(()),
+    }
+}
+
+async fn exchange(node: &Node, peer: &Peer) {
+    let known = known(node);
+    let bytes = known.encoded_len();
+    let until = clock::now() + EXCHANGE_TIMEOUT;
+    match peer.call(call::Body::Announcements(known), bytes, until).await {
+        Ok(answer::Body::Announcements(theirs)) => merge(node, &theirs),
+        Ok(_) => {}
+        Err(error) => {
+            let peer = node.name_of(peer.uid);
+            tracing::debug!(peer, why = error.text(), "failed to exchange protocol levels");
+        }
+    }
+}
+
+/// Merges a peer's announcements and returns those that this node knows.
+pub fn on_exchange(node: &Node, theirs: &v1::Announcements) -> v1::Announcements {
+    merge(node, theirs);
+    known(node)
+}
+
+/// Records the announcement in a heartbeat from start number `start` of `peer`.
+pub fn on_heartbeat(node: &Node, peer: &Peer, start: u64, beat: &Beat) {
+    let announcement = Announcement {
+        start,
+        level: Level::from_heartbeat(beat.protocol_level, beat.now_ms > 0),
+        version: truncated(&beat.version),
+        commit: truncated(&beat.commit),
+    };
+    record(node, peer.uid, announcement);
+    if beat.announcements_digest != 0 && beat.announcements_digest != node.features.digest() {
+        node.features.changed.notify_one();
+    }
+}
+
+/// Must succeed before any part of a peer's message is processed. Rejects the message if either side
+/// is below the other's active level, and otherwise persists the sender's active level, because the
+/// message may hold data of that level.
+pub async fn check_message(node: &Arc<Node>, from: Uid, stamp: &Stamp) -> Result<(), Failure> {
+    let (features, ours) = (&node.features, node.features.active());
+    let level = Level::from_wire(stamp.protocol_level);
+    if let Err(refused) = require_admitted(|| node.name_of(from), level, ours) {
+        // Its heartbeats are rejected too, so this is how operators learn its level.
+        let start = stamp.start.as_ref().map_or(0, |start| start.count);
+        let (version, commit) = Default::default();
+        record(node, from, Announcement { start, level, version, commit });
+        return Err(refused);
+    }
+    let theirs = Level::from_wire(stamp.active_level);
+    if theirs > ours {
+        require_admitted(|| node.name(), features.supported, theirs)?;
+        Box::pin(activate(node, theirs)).await?;
+    }
+    Ok(())
+}
+
+/// Sets the active level of a blank node that is about to join a cluster. This may lower the level
+/// left by an interrupted earlier attempt, which is safe because a blank node holds no data.
+pub(super) async fn initialize(node: &Arc<Node>, level: Level) -> Result<(), Failure> {
+    require_admitted(|| node.name(), node.features.supported, level)?;
+    persist(node, move |_| level).await.map(drop)
+}
+
+async fn activate(node: &Arc<Node>, level: Level) -> Result<(), Failure> {
+    if persist(node, move |active| active.max(level)).await? {
+        node.events.add(v1::Level::Ok, format!("activated protocol level {level}"));
+    }
+    Ok(())
+}
+
+/// Updates the active level on disk and then in memory. Returns whether it changed.
+async fn persist(
+    node: &Arc<Node>,
+    update: impl FnOnce(Level) -> Level + Send + 'static,
+) -> Result<bool, Failure> {
+    let node = Arc::clone(node);
+    let persisted = tokio::task::spawn_blocking(move || {
+        let mut directory = node.identity.directory();
+        let level = update(directory.protocol_level());
+        if level == directory.protocol_level() {
+            return Ok(false);
+        }
+        directory.set_protocol_level(level).map_err(|error| {
+            let mut failure = errors::storage_dropped();
+            failure.what = format!("failed to persist protocol level {level}");
+            failure.why = format!("{:#}", anyhow::Error::new(error));
+            failure
+        })?;
+        node.features.set_active(level);
+        node.features.record_typed_counters(&node.store);
+        Ok(true)
+    });
+    persisted.await.map_err(|_| errors::storage_dropped())?
+}
+
+fn known(node: &Node) -> v1::Announcements {
+    let known = node.features.announcements();
+    v1::Announcements { members: known.iter().map(|(uid, it)| to_wire(uid, it)).collect() }
+}
+
+fn merge(node: &Node, theirs: &v1::Announcements) {
+    let Ok(cluster) = node.cluster() else { return };
+    for announcement in &theirs.members {
+        let uid = Uid::from_slice(&announcement.uid);
+        if let Some(uid) = uid.filter(|uid| cluster.peers.contains_key(uid)) {
+            record(node, uid, from_wire(announcement));
+        }
+    }
+}
+
+/// Does not wait for the disk: an announcement lost in a crash can only delay activation.
+fn record(node: &Node, member: Uid, announcement: Announcement) {
+    node.features.record(member, announcement, |it| {
+        drop(node.store.put_fact(&fact_name(member), to_wire(member, it).encode_to_vec()));
+    });
+}
+
+fn fact_name(member: Uid) -> String {
+    format!("announcement/{member}")
+}
+
+fn to_wire(member: Uid, announcement: &Announcement) -> v1::Announcement {
+    v1::Announcement {
+        uid: member.to_bytes().to_vec().into(),
+        start: announcement.start,
+        protocol_level: announcement.level.0,
+        version: announcement.version.clone(),
+        commit: announcement.commit.clone(),
+    }
+}
+
+fn from_wire(announcement: &v1::Announcement) -> Announcement {
+    Announcement {
+        start: announcement.start,
+        level: Level::from_wire(announcement.protocol_level),
+        version: truncated(&announcement.version),
+        commit: truncated(&announcement.commit),
+    }
+}
+
+fn truncated(text: &str) -> String {
+    text.chars().take(BUILD_CHARS_MAX).collect()
+}

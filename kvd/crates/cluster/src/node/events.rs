@@ -1,0 +1,51 @@
+//! The node's event log: a bounded list of recent events for operators.
+
+use kvd_runtime::clock;
+use proto::v1::{Event, Level};
+use std::collections::VecDeque;
+use std::sync::Mutex;
+
+/// The maximum number of events that a node keeps. The oldest event is dropped first.
+const EVENTS_MAX: usize = 1024;
+
+/// What happened lately, as this node saw it.
+#[derive(Debug, Default)]
+pub struct Events {
+    kept: Mutex<VecDeque<Event>>,
+}
+
+impl Events {
+    /// Remembers, and logs, one more.
+    pub fn add(&self, level: Level, text: String) {
+        match level {
+            Level::Critical | Level::Degraded => tracing::warn!("{text}"),
+            Level::Ok | Level::Unspecified => tracing::info!("{text}"),
+        }
+        let mut kept = self.kept.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let seq = kept.back().map_or(1, |last| last.seq + 1);
+        if kept.len() == EVENTS_MAX {
+            kept.pop_front();
+        }
+        kept.push_back(Event { seq, at_ms: clock::now_ms(), level: level.into(), text });
+    }
+
+    /// Those after `seq`, oldest first.
+    pub fn since(&self, seq: u64) -> Vec<Event> {
+        let kept = self.kept.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        kept.iter().filter(|event| event.seq > seq).cloned().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn events_are_numbered_and_bounded() {
+        let events = Events::default();
+        (0..EVENTS_MAX + 5).for_each(|i| events.add(Level::Ok, i.to_string()));
+        let all = events.since(0);
+        assert_eq!((all.len(), all[0].seq), (EVENTS_MAX, 6));
+        assert_eq!(events.since(all[EVENTS_MAX - 1].seq - 2).len(), 2);
+    }
+}

@@ -1,0 +1,190 @@
+//! The protocol levels that a node knows of: its own, its peers', and the cluster's active level.
+//! `members::levels` keeps them current.
+
+use super::cluster::Cluster;
+use kvd_core::id::Uid;
+use kvd_core::membership::feature::{Announcement, Announcements, Feature, Level};
+use kvd_net::errors::Failure;
+use kvd_runtime::clock;
+use kvd_storage::Store;
+use proto::v1::{ErrorCode, ErrorDetail, Outcome};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use tokio::sync::Notify;
+
+/// The maximum number of nodes that an error message names.
+const NAMED_MAX: usize = 16;
+
+const FACT_TYPED_COUNTERS: &str = "typed_counters_since";
+
+/// The state behind a node's feature gates.
+pub struct Features {
+    /// The level this node announces: that of its build, or `--protocol-level-max` if that is lower.
+    pub supported: Level,
+    /// Notified when an announcement changes or a peer's digest differs.
+    pub changed: Notify,
+    active: AtomicU32,
+    /// Cached from `known` for the request path and for heartbeats.
+    lowest: AtomicU32,
+    digest: AtomicU64,
+    known: Mutex<Announcements>,
+    typed_counters_since_ms: AtomicU64,
+}
+
+impl Features {
+    /// The state of a node whose data directory is at level `active`.
+    pub fn new(supported: Level, active: Level) -> Self {
+        Self {
+            supported,
+            changed: Notify::new(),
+            active: AtomicU32::new(active.0),
+            lowest: AtomicU32::new(Level::UNANNOUNCED.0),
+            digest: AtomicU64::new(0),
+            known: Mutex::default(),
+            typed_counters_since_ms: AtomicU64::new(u64::MAX),
+        }
+    }
+
+    /// The cluster's active level, as persisted on this node.
+    pub fn active(&self) -> Level {
+        Level(self.active.load(Ordering::Acquire))
+    }
+
+    /// Publishes the active level. The caller must have persisted it.
+    pub fn set_active(&self, level: Level) {
+        self.active.store(level.0, Ordering::Release);
+    }
+
+    /// When this node first used typed counters, in Unix milliseconds; `u64::MAX` if it does not yet. An
+    /// older integer value may be a part of a counter.
+    pub fn typed_counters_since_ms(&self) -> u64 {
+        self.typed_counters_since_ms.load(Ordering::Relaxed)
+    }
+
+    /// Loads that time, or records it if the active level has just enabled typed counters.
+    pub fn record_typed_counters(&self, store: &Store) {
+        if self.active() < Feature::ObjectMetadata.level() {
+            return;
+        }
+        let stored = store.fact(FACT_TYPED_COUNTERS).ok().flatten();
+        let since_ms = stored.and_then(|bytes| bytes.try_into().ok()).unwrap_or_else(|| {
+            let now = clock::now_ms().to_be_bytes();
+            // If this write is lost, the next start records a later time, which is safe.
+            drop(store.put_fact(FACT_TYPED_COUNTERS, now.to_vec()));
+            now
+        });
+        self.typed_counters_since_ms.store(u64::from_be_bytes(since_ms), Ordering::Relaxed);
+    }
+
+    /// The level whose features may be used.
+    pub fn usable(&self) -> Level {
+        self.active().usable(Level(self.lowest.load(Ordering::Relaxed)))
+    }
+
+    /// The digest of the known announcements.
+    pub fn digest(&self) -> u64 {
+        self.digest.load(Ordering::Relaxed)
+    }
+
+    /// Records a member's announcement unless a later one is known. `save` is called under the lock, so
+    /// that announcements are persisted in order.
+    pub fn record(
+        &self,
+        member: Uid,
+        announcement: Announcement,
+        save: impl FnOnce(&Announcement),
+    ) {
+        let mut known = self.lock();
+        if known.merge(member, announcement.clone()) {
+            save(&announcement);
+            self.changed.notify_one();
+        }
+    }
+
+    /// Records an announcement that does not need to be persisted.
+    pub fn restore(&self, member: Uid, announcement: Announcement) {
+        self.lock().merge(member, announcement);
+    }
+
+    /// A copy of all known announcements.
+    pub fn announcements(&self) -> Announcements {
+        self.lock().clone()
+    }
+
+    /// The announcement of a peer's latest known start.
+    pub fn announcement(&self, cluster: &Cluster, peer: Uid) -> Option<Announcement> {
+        let last_start = cluster.peers.get(&peer)?.seen().map_or(0, |start| start.count);
+        self.lock().current(peer, last_start).cloned()
+    }
+
+    /// Drops former members and recomputes the cached values. Returns the lowest level among the
+    /// members, and the members that were dropped.
+    pub fn refresh(&self, cluster: &Cluster, me: Uid) -> (Level, Vec<Uid>) {
+        let lowest = self.peer_levels(cluster).map(|(_, level)| level);
+        let lowest = lowest.fold(self.supported, Level::min);
+        self.lowest.store(lowest.0, Ordering::Relaxed);
+        let mut known = self.lock();
+        let former = known.retain(|uid| uid == me || cluster.peers.contains_key(&uid));
+        self.digest.store(known.digest(), Ordering::Relaxed);
+        (lowest, former)
+    }
+
+    /// The error for a feature that is not usable yet. It names the members to upgrade.
+    pub fn refusal(&self, cluster: &Cluster, me: Uid, feature: Feature) -> Failure {
+        let needed = feature.level();
+        let levels = self.peer_levels(cluster).chain([(me, self.supported)]);
+        let behind: Vec<Uid> = levels.filter(|(_, it)| *it < needed).map(|(uid, _)| uid).collect();
+        let what = format!("{} requires protocol level {needed}", feature.description());
+        if behind.is_empty() {
+            let why = "every member supports that level, but the cluster has not activated it yet";
+            return upgrade_required(what, why.into(), "retry when a majority of nodes is up");
+        }
+        let mut names = cluster.names_of(&behind);
+        names.sort();
+        let mut named = names[..names.len().min(NAMED_MAX)].join(", ");
+        if names.len() > NAMED_MAX {
+            named += &format!(" and {} more", names.len() - NAMED_MAX);
+        }
+        let advice = "upgrade these nodes, or raise their --protocol-level-max";
+        upgrade_required(what, format!("it is not supported by {named}"), advice)
+    }
+
+    fn peer_levels(&self, cluster: &Cluster) -> impl Iterator<Item = (Uid, Level)> {
+        cluster.peers.keys().map(move |uid| {
+            (*uid, self.announcement(cluster, *uid).map_or(Level::UNANNOUNCED, |it| it.level))
+        })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Announcements> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Fails unless the node `name`, at level `supported`, may take part in a cluster at level `active`.
+pub fn require_admitted(
+    name: impl FnOnce() -> String,
+    supported: Level,
+    active: Level,
+) -> Result<(), Failure> {
+    if active.admits(supported) {
+        return Ok(());
+    }
+    let name = name();
+    Err(upgrade_required(
+        format!("{name} must be upgraded"),
+        format!("the cluster uses protocol level {active}, which {name} does not support"),
+        "upgrade that node, or raise its --protocol-level-max",
+    ))
+}
+
+fn upgrade_required(what: String, why: String, advice: &str) -> Failure {
+    Box::new(ErrorDetail {
+        code: ErrorCode::UpgradeRequired.into(),
+        what,
+        why,
+        outcome: Outcome::NotApplied.into(),
+        state: "nothing was changed".into(),
+        advice: format!("{advice}\nkvctl nodes list -o wide"),
+        ..ErrorDetail::default()
+    })
+}

@@ -1,0 +1,118 @@
+//! Deadlines of the values with a TTL in linearizable keyspaces. A node measures each lease on its
+//! monotonic clock from the moment it first saw the lease, so a deadline can be late but never early.
+
+use kvd_core::key::Key;
+use kvd_core::paxos::{Ballot, Lease, Register};
+use kvd_core::version::object::Object;
+use kvd_core::version::vector::Dot;
+use kvd_runtime::clock;
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+/// Maximum number of tracked leases. The others are found later by a scan of the expiry index.
+const LEASES_MAX: usize = 100_000;
+
+/// The local deadline of a lease.
+#[derive(Clone, Copy, Debug)]
+pub struct Deadline {
+    /// See [`Lease::origin`].
+    pub origin: Dot,
+    /// When the lease runs out.
+    pub ends: Instant,
+    /// The ballot of the newest state that had this lease.
+    ballot: Ballot,
+}
+
+/// The leases that a node tracks.
+#[derive(Debug, Default)]
+pub struct Leases(Mutex<BTreeMap<Key, Deadline>>);
+
+impl Leases {
+    /// Records a state of a key that this node received at `seen`.
+    pub fn note(&self, key: &Key, there: &Register, seen: Instant) {
+        let (lease, ballot) = (there.lease(), there.taken());
+        let mut leases = self.lock();
+        let has_room = leases.len() < LEASES_MAX;
+        match (leases.get_mut(key), lease) {
+            // A delayed older state must not discard the deadline, which would restart the lease.
+            (Some(known), _) if known.ballot > ballot => {}
+            (Some(known), Some(lease)) if known.origin == lease.origin => known.ballot = ballot,
+            (_, None) => drop(leases.remove(key)),
+            (None, _) if !has_room => {}
+            (_, Some(Lease { origin, ttl_ms })) => {
+                let ends = seen + Duration::from_millis(ttl_ms);
+                leases.insert(key.clone(), Deadline { origin, ends, ballot });
+            }
+        }
+    }
+
+    /// Records a copy from another replica, so that a replica outside the write's majority can take
+    /// over the lease without restarting it.
+    pub fn note_copy(&self, key: &Key, copy: &Object) {
+        if key.keyspace().is_linearizable() {
+            self.note(key, &Register::of(copy.clone()), clock::now());
+        }
+    }
+
+    /// All leases that have run out.
+    pub fn over(&self) -> Vec<(Key, Deadline)> {
+        let now = clock::now();
+        let leases = self.lock();
+        let over = leases.iter().filter(|(_, deadline)| deadline.ends <= now);
+        over.map(|(key, deadline)| (key.clone(), *deadline)).collect()
+    }
+
+    /// The origin of a key's lease, if the lease has run out.
+    pub fn expired_origin(&self, key: &Key) -> Option<Dot> {
+        self.lock().get(key).filter(|it| it.ends <= clock::now()).map(|it| it.origin)
+    }
+
+    /// Stops tracking a lease, unless the key has another one by now.
+    pub fn forget(&self, key: &Key, origin: Dot) {
+        let mut leases = self.lock();
+        if leases.get(key).is_some_and(|known| known.origin == origin) {
+            leases.remove(key);
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<Key, Deadline>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kvd_core::id::{KeyspaceId, RequestId};
+    use kvd_core::paxos::change::{Attempt, Change, Condition, Proposer, What, end_after};
+
+    fn add(there: &Register, time: u64, expired: Option<Dot>) -> Register {
+        let what = What::More { by: 1, ends_ms: Some(end_after(1000)) };
+        let (attempt, condition) = (Attempt::First, Condition::None);
+        let change = Change { request: RequestId(time.into()), attempt, condition, what };
+        let proposer = Proposer {
+            ballot: Ballot { time, tag: 1 },
+            keeps_history: true,
+            keeps_ttl_origin: true,
+            expired,
+            ..Proposer::default()
+        };
+        change.apply_after(&proposer, there, |_| 0).register
+    }
+
+    #[test]
+    fn only_a_newer_lease_moves_the_deadline() {
+        let key = Key::new(KeyspaceId::of("locks"), "k".into()).unwrap();
+        let first = add(&Register::default(), 1, None);
+        let second = add(&first, 2, first.name());
+        let (leases, start) = (Leases::default(), clock::now());
+        leases.note(&key, &second, start);
+        for state in [&add(&second, 3, None), &first, &Register::default(), &second] {
+            leases.note(&key, state, start + Duration::from_secs(5));
+            leases.forget(&key, first.name().unwrap());
+            let Deadline { origin, ends, .. } = leases.lock()[&key];
+            assert_eq!((Some(origin), ends), (second.name(), start + Duration::from_secs(1)));
+        }
+    }
+}

@@ -1,0 +1,211 @@
+//! What a peer is answered that reads or writes this node's copy of a key.
+
+use super::{corrupt, keep_hint_here, kept_for_homes};
+use crate::membership::exchange;
+use crate::node::lane::Lane;
+use crate::node::wire::{key_from_peer, layout_id};
+use crate::node::{Cluster, Known, Node};
+use crate::store_errors::store_failure;
+use kvd_core::id::Uid;
+use kvd_core::key::Key;
+use kvd_core::placement::history::Coverage;
+use kvd_core::version::object::{Object, Outline};
+use kvd_net::errors::{self, Failure};
+use kvd_storage::{Answer, Encoded, StoreError};
+use proto::v1::{
+    ErrorCode, HintAnswer, HintCall, MergeAnswer, MergeCall, ReadAnswer, ReadCall, answer,
+};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+/// This node's copy, or what it keeps of the key for others. Refused if the asker reads it as a
+/// replica that it is not any more; `None`: the asker knows a layout that this node does not, or the
+/// copy is to be healed first.
+pub fn read(
+    node: &Node,
+    cluster: &Cluster,
+    ask: &ReadCall,
+) -> Option<Result<answer::Body, Failure>> {
+    let key = match key_from_peer(ask.keyspace, ask.key.clone()) {
+        Ok(key) => key,
+        Err(failure) => return Some(Err(failure)),
+    };
+    if ask.with_hints {
+        let kept = kept_for_homes(node, cluster, &key);
+        let object = kept.map(|object| object.encode().into()).unwrap_or_default();
+        return Some(Ok(answer::Body::Read(ReadAnswer { object, ..ReadAnswer::default() })));
+    }
+    // Before it is read: a vote given back meanwhile is not this copy's.
+    let no_vote = !node.vote.is_given();
+    let copy = match ask.outline {
+        true => node.store.read_outlined(&key),
+        false => node.store.read_encoded(&key).map(|copy| copy.map(Encoded::Whole)),
+    };
+    let mut answer = ReadAnswer::default();
+    match copy {
+        Ok(None) => {}
+        Ok(Some(Encoded::Outline(outline))) => answer.outline = outline,
+        Ok(Some(Encoded::Whole(copy))) if !(copy.is_partial && ask.heal) => {
+            (answer.object, answer.partial) = (copy.object, copy.is_partial);
+        }
+        Ok(Some(_)) => return None,
+        Err(StoreError::BadRecord) if ask.heal => return None,
+        Err(error) => return Some(Err(store_failure(&error))),
+    }
+    // After it is read: what was closed meanwhile may have been written to elsewhere.
+    let now = node.cluster().ok()?;
+    let may_read = |under| now.history.may_read(node.uid, under, key.keyspace(), key.token());
+    match layout_id(&ask.layout_id).map(may_read) {
+        None | Some(Coverage::Known) => {}
+        Some(Coverage::Stale) => return Some(Err(errors::replica_closed())),
+        Some(Coverage::Ahead) => return None,
+    }
+    answer.no_vote = no_vote || !node.vote.is_given() || answer.partial;
+    Some(Ok(answer::Body::Read(answer)))
+}
+
+/// The same once the layout is known and the copy healed, as far as may be.
+pub async fn read_later(
+    node: &Arc<Node>,
+    from: Uid,
+    ask: ReadCall,
+    (lane, until): (Lane, Instant),
+) -> Result<answer::Body, Failure> {
+    if let Some(under) = layout_id(&ask.layout_id) {
+        exchange::learn_of(node, from, under).await;
+    }
+    let healed = match ask.heal {
+        true => {
+            let key = key_from_peer(ask.keyspace, ask.key.clone())?;
+            corrupt::copy(node, &key, lane, until).await
+        }
+        false => Ok(Object::default()),
+    };
+    let cluster = node.cluster()?;
+    let read = read(node, &cluster, &ReadCall { heal: false, ..ask });
+    match (read.unwrap_or_else(|| Err(errors::replica_closed())), healed) {
+        (Err(error), healed) if error.code() == ErrorCode::RecordBad => {
+            healed?;
+            let damaged = ReadAnswer { no_vote: true, partial: true, ..ReadAnswer::default() };
+            Ok(answer::Body::Read(damaged))
+        }
+        (read, _) => read,
+    }
+}
+
+/// Merges what one message brings, each with the id of its call, into this node's copies: together, so that they
+/// wait for the disk once.
+pub async fn merge_all(
+    node: &Arc<Node>,
+    from: Uid,
+    asks: Vec<(u64, MergeCall)>,
+) -> Vec<(u64, Result<answer::Body, Failure>)> {
+    let (mut answers, mut merged) =
+        (Vec::with_capacity(asks.len()), Vec::with_capacity(asks.len()));
+    let mut objects = Vec::with_capacity(asks.len());
+    let mut outlines = Vec::new();
+    for (id, mut ask) in asks {
+        if !ask.outline.is_empty() {
+            match merge_outline(node, from, ask) {
+                Ok(merging) => outlines.push((id, merging)),
+                Err(failure) => answers.push((id, Err(failure))),
+            }
+            continue;
+        }
+        let key = key_from_peer(ask.keyspace, std::mem::take(&mut ask.key));
+        let object = Object::decode(std::mem::take(&mut ask.object))
+            .map_err(|error| errors::argument("the object is damaged", error.to_string()));
+        match key.and_then(|key| Ok((key, object?))) {
+            Ok((key, object)) => {
+                node.leases.note_copy(&key, &object);
+                merged.push((id, key.clone(), object.newest(), ask));
+                objects.push((key, object));
+            }
+            Err(failure) => answers.push((id, Err(failure))),
+        }
+    }
+    let synced = match objects.is_empty() {
+        true => Ok(()),
+        false => from_store(node.store.merge_all(objects)).await,
+    };
+    for (id, key, sent, ask) in merged {
+        let outcome = match &synced {
+            Ok(()) => is_right(node, from, &key, &ask).await,
+            Err(failure) => Err(failure.clone()),
+        };
+        // Of two of one rank the dot decides, as in the merge.
+        let newer = sent.and_then(|sent| node.store.newest(&key).filter(|there| *there > sent));
+        let newest = newer.map_or(0, |(rank, _)| rank.0);
+        let stored = MergeAnswer { newest, needs_object: false };
+        answers.push((id, outcome.map(|()| answer::Body::Merge(stored))));
+    }
+    for (id, merging) in outlines {
+        answers.push((id, merging.await));
+    }
+    answers
+}
+
+/// Submits the merge of an outline immediately, so that it shares a sync with the rest of its message.
+fn merge_outline(
+    node: &Arc<Node>,
+    from: Uid,
+    ask: MergeCall,
+) -> Result<impl Future<Output = Result<answer::Body, Failure>>, Failure> {
+    let key = key_from_peer(ask.keyspace, ask.key.clone())?;
+    let outline = Outline::decode(ask.outline.clone())
+        .map_err(|error| errors::argument("the outline is corrupt", error.to_string()))?;
+    let (merged, synced) = node.store.merge_outline(key.clone(), outline);
+    Ok(async move {
+        let needs_object = !from_store(merged).await?;
+        if !needs_object {
+            from_store(synced).await?;
+            is_right(node, from, &key, &ask).await?;
+        }
+        // An outline adds no version, so there is none that could have been outranked.
+        Ok(answer::Body::Merge(MergeAnswer { newest: 0, needs_object }))
+    })
+}
+
+async fn from_store<T>(answer: Answer<T>) -> Result<T, Failure> {
+    answer.await.map_err(|_| errors::storage_dropped())?.map_err(|error| store_failure(&error))
+}
+
+/// Whether what was merged is where it is looked for. Asked once it is stored: a layout learned before that may
+/// have this copy read elsewhere already.
+async fn is_right(node: &Arc<Node>, from: Uid, key: &Key, ask: &MergeCall) -> Result<(), Failure> {
+    let cluster = node.cluster()?;
+    let is_foreign = cluster.history.is_foreign(node.uid, key.keyspace(), key.token());
+    if is_foreign {
+        node.has_stray.store(true, Ordering::Relaxed);
+    }
+    if let Some(newest) = layout_id(&ask.layout_id) {
+        let sets = ask.sets.iter().filter_map(|id| layout_id(id)).collect();
+        let known = Known { newest, sets };
+        let mut covers = cluster.covers(key, &known);
+        if covers == Coverage::Ahead && Box::pin(exchange::learn_of(node, from, newest)).await {
+            covers = node.cluster()?.covers(key, &known);
+        }
+        if covers != Coverage::Known {
+            return Err(errors::write_stale());
+        }
+    } else if is_foreign {
+        // It may be giving up its copies, and this one with them: whoever has it is not rid of it.
+        return Err(errors::layout_stale());
+    }
+    Ok(())
+}
+
+pub async fn keep_hint(node: &Node, ask: HintCall) -> Result<answer::Body, Failure> {
+    let key = key_from_peer(ask.keyspace, ask.key)?;
+    let home = Uid::from_slice(&ask.home_uid)
+        .ok_or_else(|| errors::argument("the hint is for nobody", "a uid has 16 bytes"))?;
+    let object = Object::decode(ask.object)
+        .map_err(|error| errors::argument("the object is damaged", error.to_string()))?;
+    keep_hint_here(node, home, &key, object).await?;
+    // Once it is stored: what was kept before is passed on.
+    if node.is_leaving() {
+        return Err(errors::layout_stale());
+    }
+    Ok(answer::Body::Hint(HintAnswer {}))
+}

@@ -1,0 +1,74 @@
+//! The read that a coordinator makes before a write whose result depends on the other replicas.
+
+use super::get;
+use super::write::Checked;
+use kvd_cluster::node::Node;
+use kvd_core::placement::layout::Mode;
+use kvd_core::placement::preference::Parties;
+use kvd_core::version::object::{Action, Object, ReadCoverage, ReplicaRead};
+use kvd_net::errors::{self, Failure};
+use kvd_runtime::clock;
+use proto::v1::GetRequest;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How long a put or delete waits for a read that it can do without.
+const OPTIONAL_READ_TIMEOUT: Duration = Duration::from_millis(500);
+
+impl Checked {
+    /// Reads the key at R. A touch fails if that is impossible, and so does an add in a strict keyspace.
+    pub(super) async fn read_quorum(&mut self, node: &Arc<Node>) -> Result<(), Failure> {
+        let is_required = match self.intent.action {
+            Action::Write => false,
+            Action::Add(_) => self.mode == Mode::Strict,
+            Action::Touch => true,
+        };
+        let keyspace = self.cluster.keyspace(&self.keyspace)?;
+        let majority = self.w.filter(|_| self.intent.action == Action::Touch);
+        let r = majority.map(|majority| majority.max(keyspace.r));
+        self.read(node, (r, majority), is_required).await
+    }
+
+    /// Reads every reachable replica, to learn whether values that have expired here were extended.
+    pub(super) async fn read_reachable(
+        &mut self,
+        node: &Arc<Node>,
+        parties: &Parties,
+    ) -> Result<(), Failure> {
+        let reachable = parties.read.iter().filter(|uid| **uid == node.uid || self.reaches(**uid));
+        let r = (reachable.count() as u8).clamp(1, self.quorum.n);
+        self.read(node, (Some(r), None), false).await
+    }
+
+    /// With `durable_on`, only replicas count, and that many must hold the result before it is returned.
+    async fn read(
+        &mut self,
+        node: &Arc<Node>,
+        (r, durable_on): (Option<u8>, Option<u8>),
+        is_required: bool,
+    ) -> Result<(), Failure> {
+        // The other half is for the write.
+        let mut timeout = self.deadline.saturating_duration_since(clock::now()) / 2;
+        if self.intent.action == Action::Write {
+            timeout = timeout.min(OPTIONAL_READ_TIMEOUT);
+        }
+        let request = GetRequest {
+            keyspace: self.keyspace.clone(),
+            key: self.key.bytes().clone(),
+            r: r.map(u32::from),
+            timeout_ms: timeout.as_millis().max(1) as u32,
+            ..GetRequest::default()
+        };
+        let read = match get::before_write(node, &request, durable_on, is_required).await {
+            Ok(read) => read,
+            Err(failure) if is_required => return Err(errors::not_seen(failure)),
+            Err(_) => ReplicaRead { merged: Object::default(), coverage: ReadCoverage::Partial },
+        };
+        // The coordinator's own copy may be missing from the read, and must not keep a value alive alone.
+        if durable_on.is_some() && !read.merged.has_value(clock::now_ms()) {
+            return Err(errors::not_one_value(self.key.bytes(), 0));
+        }
+        self.intent.read = Some(Box::new(read));
+        Ok(())
+    }
+}

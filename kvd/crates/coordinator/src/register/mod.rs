@@ -1,0 +1,343 @@
+//! Requests of linearizable keyspaces. One replica of a key, the first that is up, sees to all of them, one at a
+//! time: so they do not get in each other's way. Who takes over when it is gone needs nobody's leave.
+
+mod write;
+
+pub use write::{Write, union_of_contexts};
+
+use super::value;
+use bytes::Bytes;
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use kvd_cluster::node::lane::{CallError, Lane};
+use kvd_cluster::node::peer::Peer;
+use kvd_cluster::node::{Cluster, Node, deadline};
+use kvd_cluster::proposer::{Decided, Wanted, decide, turn};
+use kvd_cluster::replica::acceptor::register;
+use kvd_cluster::replica::read_copy;
+use kvd_cluster::replica::selection::hedge_after;
+use kvd_core::id::{RequestId, Uid};
+use kvd_core::key::Key;
+use kvd_core::paxos::change::{Attempt, Change, Done};
+use kvd_core::paxos::{Ballot, Lease, Register};
+use kvd_core::placement::preference::{self, Parties};
+use kvd_core::value::Value;
+use kvd_core::version::vector::Clock;
+use kvd_net::errors::{self, Failure};
+use kvd_runtime::clock;
+use proto::v1::{
+    self, DecideAnswer, DecideCall, GetReply, GetRequest, Outcome, Quorum, ReplicaAnswer, Sibling,
+    WriteReply, answer, call, replica_answer,
+};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Instant;
+
+/// A longer value is not told with the reason why a write was not made.
+const TOLD_BYTES_MAX: usize = 1024;
+
+/// Whoever is asked to see to a request has so much of the time for it: the rest is for others.
+const SHARE_OF_ONE: u32 = 2;
+
+/// Makes a client's write, or sees to it that another replica does. One that was forwarded is made here.
+pub async fn write(
+    node: &Arc<Node>,
+    mut write: Write,
+    may_forward: bool,
+    started: Instant,
+) -> Result<WriteReply, Failure> {
+    let request = write.settle_id()?;
+    write_somewhere(node, (&write, request), may_forward, started).await.map_err(|failure| {
+        errors::to_be_repeated(
+            failure,
+            write.retry_context(node),
+            request.to_bytes().to_vec().into(),
+        )
+    })
+}
+
+async fn write_somewhere(
+    node: &Arc<Node>,
+    (write, request): (&Write, RequestId),
+    may_forward: bool,
+    started: Instant,
+) -> Result<WriteReply, Failure> {
+    let until = deadline(started, write.timeout_ms());
+    let cluster = node.cluster()?;
+    let keyspace = cluster.keyspace(write.keyspace())?.clone();
+    if !keyspace.is_linearizable() {
+        return Err(errors::not_linearizable(&keyspace.name));
+    }
+    let key = Key::new(keyspace.id(), write.key().clone()).map_err(|error| errors::key(&error))?;
+    let (wanted, mut is_in_doubt) = (write.quorum(&keyspace)?, false);
+    let mut change = write.change((node, &cluster, &keyspace), &key, request, until).await?;
+    if may_forward && let Some(on) = first_up(node, &cluster, &key) {
+        let peer = cluster.peers.get(&on).ok_or_else(errors::layout_stale)?;
+        let patience = until.saturating_duration_since(clock::now()) / SHARE_OF_ONE;
+        let body = call::Body::Coordinate(Box::new(write.forwarded(patience)));
+        let bytes = write.key().len() + change.bytes();
+        match peer.call(body, bytes, clock::now() + patience).await {
+            Ok(answer::Body::Coordinate(reply)) => return Ok(*reply),
+            Err(CallError::Refused(detail)) if !may_be_made_elsewhere(&detail) => {
+                return Err(detail);
+            }
+            Err(error) => is_in_doubt = error.may_have_been_applied(),
+            Ok(_) => {}
+        }
+    }
+    // If it was made there, here it finds itself. If it fails here, it may yet be made there.
+    if is_in_doubt {
+        change.attempt = change.attempt.max(Attempt::Failover);
+    }
+    let decided = async {
+        let mut turn = turn(node, &key, until).await?;
+        decide(node, &mut turn, &key, change, wanted, (started, until)).await
+    };
+    let in_doubt = |failure| if is_in_doubt { errors::in_doubt(failure) } else { failure };
+    let decided = decided.await.map_err(in_doubt)?;
+    // Without a history the refusal is not recorded, so the forwarded attempt may still be applied.
+    if is_in_doubt && decided.done.is_refusal() && !decided.register.has_history() {
+        return Err(errors::still_held(key.bytes()));
+    }
+    reply((node, &cluster), &key, decided, (wanted, write.explain()))
+}
+
+/// Whether what one replica refused another may take.
+fn may_be_made_elsewhere(detail: &v1::ErrorDetail) -> bool {
+    use v1::ErrorCode::{
+        ConditionFailed, ContextInvalid, ContextMismatch, KeyInvalid, NotANumber, ValueTooLarge,
+    };
+    let judged =
+        [ConditionFailed, ContextInvalid, ContextMismatch, KeyInvalid, NotANumber, ValueTooLarge];
+    detail.outcome() != Outcome::Unknown && !judged.contains(&detail.code())
+}
+
+/// The replica that sees to a key, if that is another node.
+fn first_up(node: &Node, cluster: &Cluster, key: &Key) -> Option<Uid> {
+    let parties = parties(cluster, key, Wanted::Majority).ok()?;
+    let is_up = |uid: &&Uid| {
+        let peer = cluster.peers.get(uid);
+        match **uid == node.uid {
+            true => node.vote.is_given(),
+            false => {
+                peer.is_some_and(|it| it.is_usable() && !it.is_draining() && !it.has_lost_data())
+            }
+        }
+    };
+    parties.homes.iter().find(is_up).copied().filter(|uid| *uid != node.uid)
+}
+
+fn parties(cluster: &Cluster, key: &Key, wanted: Wanted) -> Result<Parties, Failure> {
+    let parties =
+        preference::parties(&cluster.history, key.keyspace(), key.token(), wanted.quorum());
+    parties.ok_or_else(errors::layout_stale)
+}
+
+fn reply(
+    (node, cluster): (&Node, &Cluster),
+    key: &Key,
+    decided: Decided,
+    (wanted, explain): (Wanted, bool),
+) -> Result<WriteReply, Failure> {
+    let Decided { register, done, holders, .. } = decided;
+    let (name, number) = match done {
+        Done::Written(name) => (Some(name), 0),
+        Done::Added(name, sum) => (Some(name), sum),
+        Done::Read => (register.name(), 0),
+        Done::Otherwise => {
+            return Err(errors::condition_failed(key.bytes(), current(cluster, key, &register)?));
+        }
+        Done::NoNumber => return Err(errors::not_a_number(key.bytes())),
+        Done::Forgotten => return Err(errors::forgotten(key.bytes())),
+        Done::Fenced => return Err(errors::fenced(key.bytes())),
+    };
+    let context = if name == register.name() { register.context() } else { Clock::of_dots(name) };
+    // The write is decided, so a concurrent layout change must not turn it into an error.
+    let quorum = parties(cluster, key, wanted).map(|parties| quorum(&parties, cluster, &holders));
+    let quorum = quorum.unwrap_or_default();
+    Ok(WriteReply {
+        context: seal(cluster, key, &context),
+        dot: name.map(super::wire_dot),
+        replicas: explanation(&quorum, replica_answer::Verdict::Acked, explain),
+        quorum: Some(quorum),
+        siblings: register.value().is_some().into(),
+        coordinator: cluster.name_of(node.uid),
+        number,
+        revision: name.map_or(0, |name| name.counter.0),
+        ..WriteReply::default()
+    })
+}
+
+fn quorum(parties: &Parties, cluster: &Cluster, holders: &[Uid]) -> Quorum {
+    let missing = parties.homes.iter().filter(|uid| !holders.contains(uid));
+    Quorum {
+        n: parties.homes.len() as u32,
+        needed: parties.write[0].needed.into(),
+        replied: cluster.names_of(holders),
+        missing: cluster.names_of(missing),
+        ..Quorum::default()
+    }
+}
+
+/// The status of each replica, if the client requested it. `verdict` describes those in the quorum.
+fn explanation(
+    quorum: &Quorum,
+    verdict: replica_answer::Verdict,
+    explain: bool,
+) -> Vec<ReplicaAnswer> {
+    let replied = quorum.replied.iter().map(|node| (node, verdict));
+    let others = quorum.missing.iter().map(|node| (node, replica_answer::Verdict::NotAsked));
+    let answer = |(node, verdict): (&String, replica_answer::Verdict)| ReplicaAnswer {
+        node: node.clone(),
+        verdict: verdict.into(),
+        ..ReplicaAnswer::default()
+    };
+    replied.chain(others).filter(|_| explain).map(answer).collect()
+}
+
+fn seal(cluster: &Cluster, key: &Key, seen: &Clock) -> Bytes {
+    cluster.sealer.seal(key, seen).into()
+}
+
+/// The value of a register as a client sees it; its bytes are for the caller to add.
+pub(super) fn sibling(cluster: &Cluster, key: &Key, register: &Register) -> Option<Sibling> {
+    let (record, name) = (register.value()?, register.name()?);
+    let written_at_ms = name.counter.ms();
+    Some(Sibling {
+        value: Bytes::new(),
+        dot: Some(super::wire_dot(name)),
+        written_at_ms,
+        checksum: record.checksum,
+        context: seal(cluster, key, &register.context()),
+        expires_at_ms: register.lease().map_or(0, Lease::expires_at_ms),
+        size: record.value.as_ref().map_or(0, Value::length) as u64,
+        revision: name.counter.0,
+        is_counter: false,
+        is_from_put: false,
+    })
+}
+
+/// What is there, for whom wanted something else to be there.
+fn current(cluster: &Cluster, key: &Key, register: &Register) -> Result<Option<Sibling>, Failure> {
+    let Some(mut there) = sibling(cluster, key, register) else { return Ok(None) };
+    if let Some(record) = register.value().filter(|_| there.size <= TOLD_BYTES_MAX as u64) {
+        there.value = value::prove(key, record)?;
+    }
+    Ok(Some(there))
+}
+
+/// The value of a key, as it was at one moment of the get.
+pub async fn get(
+    node: &Arc<Node>,
+    request: GetRequest,
+    started: Instant,
+) -> Result<GetReply, Failure> {
+    let until = deadline(started, request.timeout_ms);
+    let cluster = node.cluster()?;
+    let keyspace = cluster.keyspace(&request.keyspace)?;
+    let key = Key::new(keyspace.id(), request.key).map_err(|error| errors::key(&error))?;
+    let wanted = write::quorum(keyspace, "R", request.r)?;
+    let (register, holders) = read(node, &cluster, (&key, wanted), (started, until)).await?;
+    let mut siblings = Vec::from_iter(sibling(&cluster, &key, &register));
+    if let (Some(shown), Some(record), false) =
+        (siblings.first_mut(), register.value(), request.without_values)
+    {
+        let values = value::show(&key, vec![record.clone()], until).await?;
+        shown.value = values.into_iter().next().unwrap_or_default();
+    }
+    let quorum = quorum(&parties(&cluster, &key, wanted)?, &cluster, &holders);
+    Ok(GetReply {
+        siblings,
+        // Never empty: a write without a context is unconditional.
+        context: seal(&cluster, &key, &register.context()),
+        replicas: explanation(&quorum, replica_answer::Verdict::Match, request.explain),
+        quorum: Some(quorum),
+        coordinator: cluster.name_of(node.uid),
+    })
+}
+
+/// The decided state of a key, for a listing.
+pub(super) async fn decided(
+    node: &Arc<Node>,
+    cluster: &Arc<Cluster>,
+    key: &Key,
+    times: (Instant, Instant),
+) -> Result<Register, Failure> {
+    Ok(read(node, cluster, (key, Wanted::Majority), times).await?.0)
+}
+
+/// What is decided. If a majority has the same that is it, and nothing has to be written.
+async fn read(
+    node: &Arc<Node>,
+    cluster: &Arc<Cluster>,
+    (key, wanted): (&Key, Wanted),
+    (started, until): (Instant, Instant),
+) -> Result<(Register, Vec<Uid>), Failure> {
+    if let Some(found) = agreed(node, cluster, (key, wanted), until).await {
+        return Ok(found);
+    }
+    if wanted.quorum().is_none()
+        && let Some(on) = first_up(node, cluster, key)
+        && let Some(peer) = cluster.peers.get(&on)
+    {
+        let patience = until.saturating_duration_since(clock::now()) / SHARE_OF_ONE;
+        let (keyspace, bytes) = (key.keyspace().0, key.bytes().clone());
+        let ask = DecideCall { keyspace, key: bytes, settle: true, ..DecideCall::default() };
+        let answer = peer.call(call::Body::Decide(ask), 0, clock::now() + patience).await;
+        if let Ok(answer::Body::Decide(DecideAnswer { object, .. })) = answer {
+            return Ok((register(object)?, vec![on]));
+        }
+    }
+    let mut turn = turn(node, key, until).await.map_err(errors::of_a_read)?;
+    let decided = decide(node, &mut turn, key, Change::read(), wanted, (started, until)).await?;
+    Ok((decided.register, decided.holders))
+}
+
+/// What a majority has, if it has the same and no copies move. As many as that takes are asked, and the others
+/// when one of these has something else, fails, or is slow.
+async fn agreed(
+    node: &Arc<Node>,
+    cluster: &Arc<Cluster>,
+    (key, wanted): (&Key, Wanted),
+    until: Instant,
+) -> Option<(Register, Vec<Uid>)> {
+    let parties = parties(cluster, key, wanted).ok()?;
+    if !cluster.history.is_settled() {
+        return None;
+    }
+    let rank =
+        |uid: &Uid| kvd_cluster::replica::selection::rank(node, cluster, *uid, Peer::read_us);
+    let mut whom = parties.read.clone();
+    whom.sort_by_cached_key(rank);
+    let needed = usize::from(parties.write[0].needed);
+    let mut later = whom.split_off(needed.min(whom.len()));
+    let under = Some(parties.under);
+    let patience = clock::now() + until.saturating_duration_since(clock::now()) / SHARE_OF_ONE;
+    let ask = |on: Uid| async move {
+        let copy = read_copy(node, cluster, (Lane::Requests, on), key, under, patience).await;
+        (on, copy.ok().filter(|copy| copy.votes))
+    };
+    let hedge = tokio::time::sleep(hedge_after(cluster, &whom, Peer::read_us));
+    tokio::pin!(hedge);
+    let mut answers: FuturesUnordered<_> = whom.into_iter().map(ask).collect();
+    let mut found: BTreeMap<Ballot, (Register, Vec<Uid>)> = BTreeMap::new();
+    loop {
+        tokio::select! {
+            biased;
+            answered = answers.next() => {
+                let (from, copy) = answered?;
+                if let Some(copy) = copy {
+                    let register = Register::of(copy.object);
+                    let same = found.entry(register.taken()).or_insert((register, Vec::new()));
+                    same.1.push(from);
+                    if same.1.len() >= needed {
+                        return Some(same.clone());
+                    }
+                }
+                if answers.is_empty() {
+                    answers.extend(later.drain(..).map(ask));
+                }
+            }
+            () = &mut hedge, if !later.is_empty() => answers.extend(later.drain(..).map(ask)),
+        }
+    }
+}

@@ -1,0 +1,57 @@
+//! Turns an object into the values and contexts of a response.
+
+use super::wire_dot;
+use bytes::Bytes;
+use kvd_cluster::node::Node;
+use kvd_core::key::Key;
+use kvd_core::value::Value;
+use kvd_core::version::context::Sealer;
+use kvd_core::version::object::{Object, Scope, Visible};
+use kvd_storage::record::value_checksum;
+use proto::v1::Sibling;
+
+/// Why a key is read.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Purpose {
+    /// To show it to a client.
+    Show,
+    /// To get the context for a write that replaces everything.
+    Replace,
+}
+
+impl Purpose {
+    /// What the context of such a read covers.
+    pub(super) fn scope(self, now_ms: u64) -> Scope {
+        match self {
+            Self::Show => Scope::VisibleAt(now_ms),
+            Self::Replace => Scope::Everything,
+        }
+    }
+}
+
+/// The values that a client sees at `now_ms`.
+pub(super) fn visible(key: &Key, object: &Object, now_ms: u64) -> Vec<Visible> {
+    object.visible(now_ms, |sum| value_checksum(key.bytes(), Some(sum)))
+}
+
+/// One value of a response. `value` is its decompressed bytes, or empty if those were not requested.
+pub(super) fn sibling(
+    (node, sealer): (&Node, &Sealer),
+    key: &Key,
+    shown: &Visible,
+    value: Bytes,
+) -> Sibling {
+    let Visible { dot, record, is_counter, context } = shown;
+    Sibling {
+        value,
+        dot: Some(wire_dot(*dot)),
+        written_at_ms: dot.counter.ms(),
+        checksum: record.checksum,
+        context: sealer.seal_seen(key, context),
+        expires_at_ms: record.ends_ms.unwrap_or(0),
+        size: record.value.as_ref().map_or(0, Value::length) as u64,
+        revision: 0,
+        is_counter: *is_counter,
+        is_from_put: !is_counter && dot.counter.ms() >= node.features.typed_counters_since_ms(),
+    }
+}

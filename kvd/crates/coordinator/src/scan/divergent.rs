@@ -1,0 +1,50 @@
+//! Keys on which the replicas' pages disagree. The merged copy may hold a write that later reads will not
+//! return, so each such key is read again with a get, which also repairs it.
+
+use crate::get;
+use bytes::Bytes;
+use futures_util::stream::{self, StreamExt};
+use kvd_cluster::node::Node;
+use kvd_core::quorum::scan::{Joined, Page};
+use kvd_core::version::object::Object;
+use kvd_net::errors::Failure;
+use kvd_runtime::clock;
+use proto::v1::GetRequest;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Instant;
+
+/// The maximum number of concurrent gets for one page.
+const READ_AT_ONCE: usize = 16;
+
+/// The page, with the result of a get in place of every divergent key.
+pub(super) async fn resolve(
+    node: &Arc<Node>,
+    keyspace: &str,
+    joined: Joined,
+    deadline: Instant,
+) -> Result<Page, Failure> {
+    let Joined { mut page, unlike } = joined;
+    let read = |key: Bytes| async move {
+        let left = deadline.saturating_duration_since(clock::now());
+        let request = GetRequest {
+            keyspace: keyspace.to_owned(),
+            key: key.clone(),
+            timeout_ms: (left.as_millis() as u32).max(1),
+            ..GetRequest::default()
+        };
+        let object = get::joined(node, &request, clock::now()).await?;
+        Ok::<_, Failure>((key, object))
+    };
+    let mut reads = stream::iter(unlike.into_iter().map(read)).buffer_unordered(READ_AT_ONCE);
+    let mut settled: BTreeMap<Bytes, Object> = BTreeMap::new();
+    while let Some(read) = reads.next().await {
+        settled.extend([read?]);
+    }
+    for (key, object) in &mut page.entries {
+        if let Some(settled) = settled.remove(key) {
+            *object = settled;
+        }
+    }
+    Ok(page)
+}

@@ -1,0 +1,172 @@
+//! What a page has found so far, and the page as the client gets it.
+
+use super::super::{register, response, value};
+use super::LIMIT_MAX;
+use bytes::Bytes;
+use kvd_cluster::node::{Cluster, Node};
+use kvd_core::id::{KeyspaceId, Uid};
+use kvd_core::key::{Key, token};
+use kvd_core::paxos::Register;
+use kvd_core::placement::layout::Keyspace;
+use kvd_core::quorum::scan::{Place, fetch_limit};
+use kvd_core::version::object::{Object, Scope};
+use kvd_net::errors::Failure;
+use prost::Message;
+use proto::v1::{ScanItem, ScanReply};
+use std::collections::BTreeMap;
+
+/// A page is not longer than this as it is sent, unless it is a single record: clients of gRPC take
+/// 4 MiB unless they are told otherwise.
+const PAGE_BYTES: usize = 3 * 1024 * 1024;
+
+/// What an item takes in a page besides itself: its tag and its length.
+const ITEM_HEAD_BYTES: usize = 6;
+
+/// Keys with live values.
+pub(super) struct Found {
+    pub(super) keyspace: KeyspaceId,
+    /// Keys that there is room for.
+    pub(super) limit: usize,
+    /// What has expired by then is left out.
+    pub(super) now_ms: u64,
+    pub(super) without_values: bool,
+    pub(super) keys: Vec<(Bytes, Object)>,
+    /// The number of deleted or expired keys passed so far.
+    pub(super) skipped: usize,
+    pub(super) bytes: usize,
+    pub(super) is_full: bool,
+}
+
+/// Who had a part in a page.
+pub(super) struct Heard {
+    /// Who did not answer, and why.
+    pub(super) missing: BTreeMap<Uid, String>,
+    pub(super) complete: bool,
+}
+
+impl Default for Heard {
+    fn default() -> Self {
+        Self { missing: BTreeMap::new(), complete: true }
+    }
+}
+
+impl Heard {
+    /// Adds the outcome of another round.
+    pub(super) fn add(&mut self, round: Self) {
+        self.missing.extend(round.missing);
+        self.complete &= round.complete;
+    }
+
+    /// Why each of those who did not answer did not.
+    pub(super) fn reasons(&self, cluster: &Cluster) -> Vec<String> {
+        let why = |(uid, why): (&Uid, &String)| format!("{} {why}", cluster.name_of(*uid));
+        self.missing.iter().map(why).collect()
+    }
+}
+
+impl Found {
+    /// Keys that there is still room for.
+    pub(super) fn room(&self) -> usize {
+        self.limit - self.keys.len()
+    }
+
+    /// The number of records to request from each replica in the next round.
+    pub(super) fn fetch_limit(&self) -> u32 {
+        fetch_limit(self.room(), self.skipped).min(LIMIT_MAX as usize) as u32
+    }
+
+    /// Keeps what is not deleted. If the replicas' pages together hold more than there is room for
+    /// (compressed values may be far longer than what is stored of them), the page ends within
+    /// them: returns where.
+    pub(super) fn keep(&mut self, entries: Vec<(Bytes, Object)>) -> Option<Place> {
+        for (key, object) in entries {
+            if !object.has_value(self.now_ms) {
+                self.skipped += 1;
+                continue;
+            }
+            let shown = if self.without_values { 0 } else { object.shown_len() };
+            let bytes = self.bytes + key.len() + shown;
+            if self.keys.len() >= self.limit || (bytes > PAGE_BYTES && !self.keys.is_empty()) {
+                self.is_full = true;
+                return Some(self.place_before(&key, self.keys.last().map(|(last, _)| last)));
+            }
+            self.bytes = bytes;
+            self.keys.push((key, object));
+        }
+        self.is_full = self.keys.len() >= self.limit || self.bytes >= PAGE_BYTES;
+        None
+    }
+
+    /// The place before `key`, which comes after `last`: two keys may have one token.
+    fn place_before(&self, key: &Bytes, last: Option<&Bytes>) -> Place {
+        let last = last.map(|last| (token(self.keyspace, last), last.clone()));
+        last.into_iter().fold((token(self.keyspace, key), Bytes::new()), Place::max)
+    }
+
+    /// The page, with where the next one begins.
+    pub(super) fn reply(
+        mut self,
+        (node, cluster, keyspace): (&Node, &Cluster, &Keyspace),
+        heard: &Heard,
+        next: Option<Place>,
+    ) -> Result<ScanReply, Failure> {
+        let keys = std::mem::take(&mut self.keys);
+        let item = |(bytes, object): (Bytes, Object)| {
+            let key = Key::new(keyspace.id(), bytes.clone()).ok()?; // a peer's nonsense: left out
+            if keyspace.is_linearizable() {
+                return self.register(cluster, &key, Register::of(object)).transpose();
+            }
+            let visible = response::visible(&key, &object, self.now_ms);
+            let siblings = visible.iter().map(|it| {
+                let value = match self.without_values {
+                    true => Bytes::new(),
+                    false => value::prove(&key, &it.record)?,
+                };
+                Ok(response::sibling((node, &cluster.sealer), &key, it, value))
+            });
+            let siblings = siblings.collect::<Result<_, Failure>>();
+            let context = object.context(Scope::VisibleAt(self.now_ms));
+            let context = cluster.sealer.seal_seen(&key, &context);
+            Some(siblings.map(|siblings| ScanItem { key: bytes, siblings, context }))
+        };
+        let items = keys.into_iter().filter_map(item).collect::<Result<_, _>>()?;
+        let (items, cut) = self.fitting(items);
+        let cursor = |(token, key): Place| [&token.to_bytes()[..], &key[..]].concat().into();
+        let mut missing = cluster.names_of(heard.missing.keys());
+        missing.sort(); // uids are random
+        Ok(ScanReply {
+            items,
+            next: cut.or(next).map(cursor).unwrap_or_default(),
+            complete: heard.complete,
+            missing,
+        })
+    }
+
+    fn register(
+        &self,
+        cluster: &Cluster,
+        key: &Key,
+        there: Register,
+    ) -> Result<Option<ScanItem>, Failure> {
+        let Some(mut sibling) = register::sibling(cluster, key, &there) else { return Ok(None) };
+        if let Some(record) = there.value().filter(|_| !self.without_values) {
+            sibling.value = value::prove(key, record)?;
+        }
+        let (key, context) = (key.bytes().clone(), sibling.context.clone());
+        Ok(Some(ScanItem { key, siblings: vec![sibling], context }))
+    }
+
+    /// As many of a page's items as fit into it as it is sent, one at least, and where it then ends.
+    fn fitting(&self, mut items: Vec<ScanItem>) -> (Vec<ScanItem>, Option<Place>) {
+        let mut bytes = 0;
+        let fits = |item: &&ScanItem| {
+            bytes += item.encoded_len() + ITEM_HEAD_BYTES;
+            bytes <= PAGE_BYTES
+        };
+        let count = items.iter().take_while(fits).count().max(1);
+        let last = items.get(count - 1).map(|last| &last.key);
+        let cut = items.get(count).map(|next| self.place_before(&next.key, last));
+        items.truncate(count);
+        (items, cut)
+    }
+}

@@ -1,0 +1,200 @@
+//! One page of a keyspace: of all of it, or of one group in the order of its keys.
+
+mod ask;
+mod budget;
+mod divergent;
+mod found;
+mod group;
+mod walk;
+
+pub use ask::scan_here;
+
+use super::value;
+use bytes::Bytes;
+use found::{Found, Heard};
+use group::Group;
+use kvd_cluster::node::peer::Peer;
+use kvd_cluster::node::{Cluster, Node, deadline};
+use kvd_cluster::replica::selection::rank;
+use kvd_core::id::Uid;
+use kvd_core::key::{Key, group};
+use kvd_core::placement::layout::Keyspace;
+use kvd_core::quorum::route::Rank;
+use kvd_core::quorum::scan::{Order, Place, Range};
+use kvd_net::errors::{self, Failure};
+use kvd_runtime::clock;
+use proto::token::Token;
+use proto::v1::{ScanReply, ScanRequest};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Instant;
+use tokio::sync::Semaphore;
+use walk::Walk;
+
+const LIMIT_DEFAULT: u32 = 256;
+const LIMIT_MAX: u32 = 1024;
+
+/// Memory that making a page may take, roughly: what its replicas say, what is kept of that, and what
+/// is sent.
+const MAKING_BYTES: usize = 16 * 1024 * 1024;
+
+/// Pages made at once, at most. More wait for their turn.
+const MAKING_MAX: usize = 16;
+
+/// Pages of this node's own copies read at once, at most, for whomever.
+const READING_MAX: usize = 32;
+
+/// A node's scans.
+pub struct Scans {
+    node: Arc<Node>,
+    making: Semaphore,
+    reading: Semaphore,
+}
+
+impl Scans {
+    /// Of a node that has so much memory for what clients send and are sent.
+    pub fn new(node: &Arc<Node>, client_bytes: usize) -> Arc<Self> {
+        let at_once = (client_bytes / MAKING_BYTES).clamp(1, MAKING_MAX);
+        let (making, reading) = (Semaphore::new(at_once), Semaphore::new(READING_MAX));
+        Arc::new(Self { node: Arc::clone(node), making, reading })
+    }
+
+    /// One page, from the request's cursor on, asked for at `started`.
+    pub async fn scan(
+        self: &Arc<Self>,
+        request: ScanRequest,
+        started: Instant,
+    ) -> Result<ScanReply, Failure> {
+        let outcome = page(self, request, started).await.map_err(errors::of_a_read);
+        if let Err(failure) = &outcome {
+            self.node.stats.count_failure(failure);
+        }
+        outcome
+    }
+}
+
+async fn page(
+    scans: &Arc<Scans>,
+    request: ScanRequest,
+    started: Instant,
+) -> Result<ScanReply, Failure> {
+    let deadline = deadline(started, request.timeout_ms);
+    let half = started + deadline.saturating_duration_since(started) / 2;
+    let turn = tokio::time::timeout_at(half.into(), scans.making.acquire()).await;
+    let _turn = turn.map_err(|_| errors::overloaded("too many scans wait for their turn"))?;
+    let node = Arc::clone(&scans.node);
+    let cluster = node.cluster()?;
+    let keyspace = cluster.keyspace(&request.keyspace)?.clone();
+    let found = Found {
+        keyspace: keyspace.id(),
+        limit: match request.limit {
+            0 => LIMIT_DEFAULT,
+            limit => limit.min(LIMIT_MAX),
+        } as usize,
+        now_ms: clock::now_ms(),
+        without_values: request.without_values,
+        keys: Vec::new(),
+        skipped: 0,
+        bytes: 0,
+        is_full: false,
+    };
+    let heard = Heard::default();
+    let cursor = parse_cursor(&request.cursor)?;
+    let (scans, require_complete) = (Arc::clone(scans), request.require_complete);
+    let (found, cluster, heard, next) = match range(&keyspace, &request, cursor.as_ref())? {
+        Some((place, range)) => {
+            let keyspace = keyspace.clone();
+            let mut group = Group {
+                scans,
+                cluster,
+                keyspace,
+                place,
+                range,
+                deadline,
+                found,
+                heard,
+                require_complete,
+            };
+            let next = group.run().await?;
+            (group.found, group.cluster, group.heard, next)
+        }
+        None => {
+            let (first, last) = partitions(&cluster, request.partition)?;
+            let mut walk = Walk {
+                from: cursor.unwrap_or((first, Bytes::new())),
+                scans,
+                prefix: request.prefix,
+                deadline,
+                found,
+                heard,
+                nothing: BTreeMap::new(),
+                require_complete,
+                keyspace: keyspace.clone(),
+                cluster,
+            };
+            let next = walk.run(last).await?;
+            (walk.found, walk.cluster, walk.heard, next)
+        }
+    };
+    let bytes = found.bytes;
+    let reply = move || found.reply((&node, &cluster, &keyspace), &heard, next);
+    value::within(deadline, bytes, reply).await?
+}
+
+/// The token that a walk begins with, and the partition it ends with.
+fn partitions(cluster: &Cluster, only: Option<u32>) -> Result<(Token, u32), Failure> {
+    let bits = cluster.layout.partition_bits();
+    let last = (1 << bits) - 1;
+    match only {
+        Some(partition) if partition > last => {
+            let why = format!("partitions are 0 to {last}, not {partition}");
+            Err(errors::argument("there is no such partition", why))
+        }
+        Some(partition) => Ok((Token::range(partition, bits).0, partition)),
+        None => Ok((Token(0), last)),
+    }
+}
+
+/// The part of a group that is asked for, and where it lies; `None`: it is asked for all groups.
+fn range(
+    keyspace: &Keyspace,
+    request: &ScanRequest,
+    cursor: Option<&Place>,
+) -> Result<Option<(Key, Range)>, Failure> {
+    let order = if request.reverse { Order::Descending } else { Order::Ascending };
+    let ends = (&request.from[..], &request.to[..]);
+    let Some(range) = Range::of(keyspace.id(), &request.prefix, ends, order) else {
+        return match (request.reverse, ends) {
+            (false, ([], [])) => Ok(None),
+            _ => Err(errors::no_order(keyspace)),
+        };
+    };
+    let of_group = group(keyspace.id(), &request.prefix).map(Bytes::copy_from_slice);
+    let place = Key::new(keyspace.id(), of_group.unwrap_or_default());
+    let place = place.map_err(|error| errors::key(&error))?;
+    let range = match cursor {
+        Some((token, key)) if *token == place.token() => range.after(key),
+        Some(_) => {
+            return Err(errors::argument("the cursor is not allowed", "it is of another group"));
+        }
+        None => range,
+    };
+    Ok(Some((place, range)))
+}
+
+/// How good it is to ask a node for a page.
+fn rank_of(scans: &Scans, cluster: &Cluster) -> impl Fn(Uid) -> Rank {
+    move |uid| rank(&scans.node, cluster, uid, Peer::read_us)
+}
+
+fn parse_cursor(cursor: &Bytes) -> Result<Option<Place>, Failure> {
+    if cursor.is_empty() {
+        return Ok(None);
+    }
+    match cursor.first_chunk::<16>() {
+        Some(token) => Ok(Some((Token(u128::from_be_bytes(*token)), cursor.slice(16..)))),
+        None => {
+            Err(errors::argument("the cursor is not allowed", "it is not one that a scan returned"))
+        }
+    }
+}

@@ -1,0 +1,15 @@
+//! The state of the cluster as it is reported to operators.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | [`lag`] | The estimated lag of a replica |
+//! | [`arc`] | Replica lag by partition |
+//! | [`availability`] | Which requests a partition can serve |
+//! | [`safety`] | Whether a node can be stopped safely |
+//! | [`summary`] | The health summary: severity, impact and next step |
+
+pub mod arc;
+pub mod availability;
+pub mod lag;
+pub mod safety;
+pub mod summary;

@@ -1,0 +1,334 @@
+//! The state of the cluster in words: verdict, impact, next step. The same text in kvctl, kvtop
+//! and JSON.
+
+use crate::health::availability::Service;
+use crate::placement::layout::{Conflicts, Keyspace, Mode};
+
+/// How bad it is.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Level {
+    /// Nothing to do.
+    Ok,
+    /// All is served, with less margin.
+    Degraded,
+    /// Some requests fail.
+    Critical,
+}
+
+/// A member that is not up.
+#[derive(Clone, Debug)]
+pub struct Missing {
+    /// Its name.
+    pub name: String,
+    /// How long for, milliseconds.
+    pub for_ms: u64,
+    /// Whether it was ever heard of.
+    pub known: bool,
+}
+
+/// The members, and by name those with something the matter.
+#[derive(Clone, Debug, Default)]
+pub struct Members {
+    /// How many there are.
+    pub count: usize,
+    /// Those that are not up.
+    pub missing: Vec<Missing>,
+    /// Of the others, those that lost data and are not level yet.
+    pub lost_data: Vec<String>,
+    /// Those that take no puts, as their disks are full.
+    pub full: Vec<String>,
+    /// Those that take no client requests.
+    pub drained: Vec<String>,
+}
+
+/// What a keyspace can do right now, in partitions.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Margins {
+    /// Of the keyspace.
+    pub partitions: u32,
+    /// Of which gets fail.
+    pub gets_fail: u32,
+    /// Of which puts fail.
+    pub puts_fail: u32,
+    /// Whose replicas alone are too few for R or W, and that are served with fallbacks.
+    pub by_fallbacks: u32,
+    /// That one more failure would push below R or W.
+    pub no_margin: u32,
+    /// The partition with the fewest replicas beyond what R and W need, and how many these are.
+    pub least: (u32, i32),
+}
+
+/// The verdict.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Verdict {
+    /// How bad it is.
+    pub level: Level,
+    /// What is the matter.
+    pub headline: String,
+    /// What it means for reads and writes.
+    pub impact: String,
+    /// The command that leads on; empty when there is nothing to do.
+    pub next: String,
+}
+
+/// What `keyspace` can do, if its partitions do this.
+pub fn margins(keyspace: &Keyspace, services: impl IntoIterator<Item = Service>) -> Margins {
+    let mut margins = Margins { least: (0, i32::MAX), ..Margins::default() };
+    for (at, service) in (0..).zip(services) {
+        let is_last = (service.gets.spare == 0 && keyspace.r < keyspace.n)
+            || (service.puts.spare == 0 && keyspace.w < keyspace.n);
+        let is_short = service.is_short();
+        margins.partitions += 1;
+        margins.gets_fail += u32::from(service.gets.fail);
+        margins.puts_fail += u32::from(service.puts.fail);
+        margins.by_fallbacks += u32::from(is_short && !service.fails());
+        margins.no_margin += u32::from(is_last && !is_short);
+        if service.spare() < margins.least.1 {
+            margins.least = (at, service.spare());
+        }
+    }
+    margins
+}
+
+/// Sums up members and keyspaces.
+pub fn verdict(members: &Members, keyspaces: &[(&Keyspace, Margins)]) -> Verdict {
+    let Members { missing, lost_data, full, drained, .. } = members;
+    let is_critical = keyspaces.iter().any(|(_, m)| m.gets_fail + m.puts_fail > 0);
+    let is_well = missing.is_empty() && lost_data.is_empty() && full.is_empty();
+    let level = match is_well && drained.is_empty() {
+        _ if is_critical => Level::Critical,
+        true => Level::Ok,
+        false => Level::Degraded,
+    };
+    Verdict { level, headline: headline(members), impact: impact(keyspaces), next: next(members) }
+}
+
+fn headline(members: &Members) -> String {
+    let Members { missing, lost_data, full, drained, .. } = members;
+    let one = |m: &Missing| match m.known {
+        true => format!("{} down {}", m.name, duration(m.for_ms)),
+        false => format!("{} not heard of for {}", m.name, duration(m.for_ms)),
+    };
+    let missing: Vec<String> = missing.iter().map(one).collect();
+    let lost = "lost data and has no vote until it is level";
+    let parts = [
+        some_of(&missing, "", ""),
+        (!lost_data.is_empty()).then(|| format!("{} {lost}", lost_data.join(", "))),
+        some_of(full, " takes no puts, its disk is full", " take no puts, their disks are full"),
+        some_of(drained, " is drained and takes no requests", " are drained and take no requests"),
+    ];
+    match parts.into_iter().flatten().collect::<Vec<String>>() {
+        none if none.is_empty() && members.count == 1 => "the only node is up".into(),
+        none if none.is_empty() => format!("all {} nodes up", members.count),
+        parts => parts.join("; "),
+    }
+}
+
+/// The first two, and how many more there are, with what is said of one or of several.
+fn some_of(names: &[String], of_one: &str, of_several: &str) -> Option<String> {
+    match names {
+        [] => None,
+        [a] => Some(format!("{a}{of_one}")),
+        [a, b] => Some(format!("{a} and {b}{of_several}")),
+        [a, b, rest @ ..] => Some(format!("{a}, {b} and {} more{of_several}", rest.len())),
+    }
+}
+
+fn impact(keyspaces: &[(&Keyspace, Margins)]) -> String {
+    let word = |failing: fn(&Margins) -> u32| {
+        let all = keyspaces.iter().all(|(_, m)| failing(m) == m.partitions);
+        match keyspaces.iter().any(|(_, m)| failing(m) > 0) {
+            true if all => "FAIL",
+            true => "FAIL in part",
+            false => "ok",
+        }
+    };
+    let (gets, puts) = (word(|m| m.gets_fail), word(|m| m.puts_fail));
+    let mut parts = vec![format!("reads {gets}, writes {puts}")];
+    for (keyspace, m) in keyspaces {
+        let (quorum, all) = (quorum(keyspace), m.partitions);
+        if m.gets_fail > 0 {
+            parts.push(format!("{quorum} fails gets in {}/{all} partitions", m.gets_fail));
+        }
+        if m.puts_fail > 0 {
+            parts.push(format!("{quorum} fails puts in {}/{all} partitions", m.puts_fail));
+        }
+        if m.by_fallbacks > 0 {
+            let served = format!("{quorum} needs fallbacks in {}/{all} partitions", m.by_fallbacks);
+            parts.push(served + ", where gets may miss the last write and scans lack keys");
+        }
+        if m.no_margin > 0 {
+            parts.push(format!("{quorum} has {}/{all} partitions with margin 0", m.no_margin));
+        }
+    }
+    parts.join("; ")
+}
+
+fn quorum(keyspace: &Keyspace) -> String {
+    let mode = match (keyspace.conflicts, keyspace.mode) {
+        (Conflicts::Never, _) => " linearizable",
+        (_, Mode::Strict) => " strict",
+        (_, Mode::Sloppy) => "",
+    };
+    format!("{} (N{} R{} W{}{mode})", keyspace.name, keyspace.n, keyspace.r, keyspace.w)
+}
+
+fn next(members: &Members) -> String {
+    let Members { missing, lost_data, full, drained, .. } = members;
+    match (missing.as_slice(), drained.as_slice(), full.as_slice()) {
+        ([one], ..) => format!("kvctl nodes show {}", one.name),
+        ([_, _, ..], ..) => "kvctl nodes list".into(),
+        ([], [one, ..], _) => format!("kvctl nodes undrain {one}"),
+        ([], [], [one, ..]) => format!("kvctl nodes show {one}"),
+        ([], [], []) if !lost_data.is_empty() => "kvctl repair status".into(),
+        ([], [], []) => String::new(),
+    }
+}
+
+/// `850ms`, `12s`, `3m12s`, `2h05m`, `4d03h`.
+pub fn duration(ms: u64) -> String {
+    let s = ms / 1000;
+    match s {
+        0 => format!("{ms}ms"),
+        1..60 => format!("{s}s"),
+        60..3600 => format!("{}m{:02}s", s / 60, s % 60),
+        3600..86_400 => format!("{}h{:02}m", s / 3600, s / 60 % 60),
+        _ => format!("{}d{:02}h", s / 86_400, s / 3600 % 24),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::health::availability::Answers;
+
+    fn keyspace(name: &str, r: u8, w: u8) -> Keyspace {
+        let mode = Mode::Strict;
+        Keyspace {
+            name: name.into(),
+            n: 3,
+            r,
+            w,
+            mode,
+            compression: None,
+            conflicts: Conflicts::Siblings,
+            group_by: None,
+            ttl_ms: 0,
+            ttl_max_ms: 0,
+            value_bytes_max: 1024,
+            stamp: 1,
+            generation: 0,
+            made_as: None,
+        }
+    }
+
+    /// Partitions with so many replicas that take puts, and that answer gets.
+    fn of(keyspace: &Keyspace, live: &[u8], readable: &[u8]) -> Margins {
+        let answers = |there: u8, needed: u8| {
+            let spare = i32::from(there) - i32::from(needed);
+            Answers { fail: spare < 0 && keyspace.mode == Mode::Strict, spare }
+        };
+        let service = |(live, readable): (&u8, &u8)| Service {
+            gets: answers(*readable, keyspace.r),
+            puts: answers(*live, keyspace.w),
+        };
+        margins(keyspace, live.iter().zip(readable).map(service))
+    }
+
+    fn missing(names: &[(&str, u64)]) -> Members {
+        let missing = |(name, for_ms): &(&str, u64)| Missing {
+            name: (*name).into(),
+            for_ms: *for_ms,
+            known: true,
+        };
+        Members { count: 5, missing: names.iter().map(missing).collect(), ..Members::default() }
+    }
+
+    #[test]
+    fn a_healthy_cluster_has_nothing_to_do() {
+        let default = keyspace("default", 2, 2);
+        let members = Members { count: 3, ..Members::default() };
+        let verdict = verdict(&members, &[(&default, of(&default, &[3; 256], &[3; 256]))]);
+        assert_eq!(verdict.level, Level::Ok);
+        assert_eq!(verdict.headline, "all 3 nodes up");
+        assert_eq!(verdict.impact, "reads ok, writes ok");
+        assert_eq!(verdict.next, "");
+    }
+
+    #[test]
+    fn one_node_down_costs_margin() {
+        let default = keyspace("default", 2, 2);
+        let margins = of(&default, &[3, 2, 2, 3], &[3, 2, 2, 3]);
+        assert_eq!(margins.least, (1, 0));
+        let verdict = verdict(&missing(&[("n2", 192_000)]), &[(&default, margins)]);
+        assert_eq!(verdict.level, Level::Degraded);
+        assert_eq!(verdict.headline, "n2 down 3m12s");
+        let impact =
+            "reads ok, writes ok; default (N3 R2 W2 strict) has 2/4 partitions with margin 0";
+        assert_eq!(verdict.impact, impact);
+    }
+
+    #[test]
+    fn a_keyspace_below_its_quorum_is_critical() {
+        let billing = keyspace("billing", 2, 3);
+        let margins = of(&billing, &[3, 2], &[3, 2]);
+        let both = missing(&[("n2", 500), ("n3", 61_000)]);
+        let verdict = verdict(&both, &[(&billing, margins)]);
+        assert_eq!(verdict.level, Level::Critical);
+        assert_eq!(verdict.headline, "n2 down 500ms and n3 down 1m01s");
+        assert!(verdict.impact.starts_with("reads ok, writes FAIL in part"), "{}", verdict.impact);
+        assert!(verdict.impact.contains("billing (N3 R2 W3 strict) fails puts in 1/2 partitions"));
+        assert_eq!(verdict.next, "kvctl nodes list");
+    }
+
+    #[test]
+    fn fallbacks_that_serve_are_no_failure_and_are_told_of() {
+        let sloppy = Keyspace { mode: Mode::Sloppy, ..keyspace("default", 2, 2) };
+        let margins = of(&sloppy, &[3, 1, 2], &[3, 1, 2]);
+        assert_eq!((margins.by_fallbacks, margins.no_margin, margins.least), (1, 1, (1, -1)));
+        let verdict = verdict(&missing(&[("n2", 500), ("n3", 500)]), &[(&sloppy, margins)]);
+        assert_eq!(verdict.level, Level::Degraded);
+        let impact = "reads ok, writes ok; default (N3 R2 W2) needs fallbacks in 1/3 partitions, \
+                      where gets may miss the last write and scans lack keys; default (N3 R2 W2) \
+                      has 1/3 partitions with margin 0";
+        assert_eq!(verdict.impact, impact);
+    }
+
+    #[test]
+    fn a_node_that_lost_data_counts_in_puts_and_not_in_strict_gets() {
+        let strict = keyspace("billing", 2, 2);
+        let can = of(&strict, &[3, 2], &[2, 1]);
+        assert_eq!((can.gets_fail, can.puts_fail, can.no_margin), (1, 0, 1));
+        let default = keyspace("default", 2, 2);
+        let lost_data = vec!["n2".to_owned()];
+        let members = Members { count: 3, lost_data, ..Members::default() };
+        let verdict = verdict(&members, &[(&default, of(&default, &[3], &[2]))]);
+        assert_eq!(verdict.level, Level::Degraded);
+        assert_eq!(verdict.headline, "n2 lost data and has no vote until it is level");
+    }
+
+    #[test]
+    fn a_full_disk_and_drained_nodes_are_told_of_and_what_nobody_takes_fails() {
+        let default = keyspace("default", 2, 2);
+        let full = vec!["n2".to_owned()];
+        let members = Members { count: 3, full, ..Members::default() };
+        let one_full = verdict(&members, &[(&default, of(&default, &[2; 4], &[3; 4]))]);
+        assert_eq!(one_full.level, Level::Degraded);
+        assert_eq!(one_full.headline, "n2 takes no puts, its disk is full");
+        assert_eq!(one_full.next, "kvctl nodes show n2");
+        let drained = ["n1", "n2", "n3"].map(str::to_owned).into();
+        let members = Members { count: 3, drained, ..Members::default() };
+        let all_drained = verdict(&members, &[(&default, of(&default, &[1; 4], &[1; 4]))]);
+        assert_eq!(all_drained.level, Level::Critical);
+        assert_eq!(all_drained.headline, "n1, n2 and 1 more are drained and take no requests");
+        assert!(all_drained.impact.starts_with("reads FAIL, writes FAIL; "), "{all_drained:?}");
+        let next = "kvctl nodes undrain n1";
+        assert_eq!(all_drained.next, next);
+    }
+
+    #[test]
+    fn durations_are_short() {
+        let all = [850, 12_000, 192_000, 7_500_000, 356_400_000].map(duration);
+        assert_eq!(all, ["850ms", "12s", "3m12s", "2h05m", "4d03h"]);
+    }
+}

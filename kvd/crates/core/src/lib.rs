@@ -1,0 +1,36 @@
+//! The daemon's decisions as pure functions and state machines: which node holds a key, which version
+//! supersedes another, when a quorum is met and what to repair.
+//!
+//! **Invariant: this crate does not read a clock or a random source, perform I/O, wait, or depend on
+//! the order of a hash map.** Time, randomness and replies are arguments, and the next step is a
+//! return value. The crate has no async runtime among its dependencies, and the lints below ban the
+//! impure parts of the standard library.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | [`id`] | Node, cluster and request identifiers |
+//! | [`key`] | Keys and their limits |
+//! | [`value`] | Stored values, compressed or not |
+//! | [`small_map`] | Maps and sets with few entries |
+//! | [`version`] | Version vectors, causal contexts and objects |
+//! | [`placement`] | Layouts, the planner and preference lists |
+//! | [`quorum`] | The state machines of reads, writes and scans |
+//! | [`paxos`] | Consensus for linearizable keyspaces |
+//! | [`membership`] | Gossip, liveness and feature gates |
+//! | [`repair`] | Anti-entropy, corrupt copies and tombstone collection |
+//! | [`health`] | Replica lag, availability and the health summary |
+//! | [`admission`] | The adaptive concurrency limit |
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+
+pub mod admission;
+pub mod health;
+pub mod id;
+pub mod key;
+pub mod membership;
+pub mod paxos;
+pub mod placement;
+pub mod quorum;
+pub mod repair;
+pub mod small_map;
+pub mod value;
+pub mod version;

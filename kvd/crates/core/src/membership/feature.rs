@@ -1,0 +1,274 @@
+//! Feature gates: which protocol level each member supports, and which level the cluster may use.
+//!
+//! Every member announces the highest level it supports. Once all members support a level above
+//! [`Level::UNANNOUNCED`], any node may activate it. Activation is permanent, and every message
+//! between nodes carries it.
+//!
+//! Safety does not depend on the announcements being current. A node persists a higher active level
+//! before it processes the message that carries it, and rejects peers below its active level. A
+//! stale announcement can therefore lock out a member that was just rolled back, but it cannot make
+//! that member misread data.
+
+use crate::id::Uid;
+use sha2::{Digest, Sha256};
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::fmt;
+
+/// A protocol level. Each level includes the features of all lower levels.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Level(pub u32);
+
+impl Level {
+    /// The first release. It announces no level, and its heartbeats carry no wall clock.
+    pub const FIRST: Self = Self(1);
+
+    /// The last release that announces no level. A member is assumed to be at this level until more
+    /// is known, and the level needs no activation.
+    pub const UNANNOUNCED: Self = Self(2);
+
+    /// The highest level that this build supports.
+    pub const NEWEST: Self = Self(proto_base::PROTOCOL_LEVEL);
+
+    /// The level in a message field, which is 0 if the sender predates the field.
+    pub fn from_wire(level: u32) -> Self {
+        if level == 0 { Self::UNANNOUNCED } else { Self(level) }
+    }
+
+    /// The level of a heartbeat's sender. The two releases that announce no level differ in whether
+    /// they send their wall clock.
+    pub fn from_heartbeat(level: u32, has_clock: bool) -> Self {
+        if level == 0 && !has_clock { Self::FIRST } else { Self::from_wire(level) }
+    }
+
+    /// The level whose features may be used when `self` is active and `lowest` is the lowest level
+    /// among the members.
+    pub fn usable(self, lowest: Self) -> Self {
+        if self > Self::UNANNOUNCED { self } else { self.min(lowest) }
+    }
+
+    /// Whether a node at level `supported` may take part in a cluster in which `self` is active.
+    pub fn admits(self, supported: Self) -> bool {
+        self <= supported.max(Self::UNANNOUNCED)
+    }
+}
+
+impl fmt::Display for Level {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// Behaviour that needs the support of every member.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Feature {
+    /// Keyspaces that are last-write-wins or linearizable, or have a TTL or key groups.
+    KeyspaceOptions,
+    /// Values with a TTL.
+    Expiry,
+    /// Increments outside linearizable keyspaces.
+    Counters,
+    /// Linearizable registers store a request history, in an object encoding that lower levels cannot
+    /// decode.
+    RequestHistory,
+    /// Objects carry mergeable metadata: typed counters, touches and actor retirement.
+    ObjectMetadata,
+    /// An increment may set the TTL of the counter that it creates, and does not extend an existing TTL.
+    CounterTtl,
+}
+
+impl Feature {
+    /// The lowest level that supports the feature.
+    pub const fn level(self) -> Level {
+        match self {
+            Self::KeyspaceOptions | Self::Expiry | Self::Counters => Level(2),
+            Self::RequestHistory => Level(3),
+            Self::ObjectMetadata | Self::CounterTtl => Level(4),
+        }
+    }
+
+    /// The feature's name in error messages.
+    pub const fn description(self) -> &'static str {
+        match self {
+            Self::KeyspaceOptions => {
+                "a keyspace that is last-write-wins or linearizable, or has a TTL or key groups"
+            }
+            Self::Expiry => "a value with a TTL",
+            Self::Counters => "an increment",
+            Self::RequestHistory => "the request history of linearizable keys",
+            Self::ObjectMetadata => "object metadata for counters and touches",
+            Self::CounterTtl => "an increment with a TTL",
+        }
+    }
+}
+
+/// What a member reported about its build.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Announcement {
+    /// The member's start count at the time. The level can fall as well as rise between starts, so
+    /// this orders announcements.
+    pub start: u64,
+    /// The highest level it supports.
+    pub level: Level,
+    /// Its version; empty if unknown.
+    pub version: String,
+    /// The commit it was built from; empty if unknown.
+    pub commit: String,
+}
+
+impl Announcement {
+    /// A total order, so that all nodes keep the same announcement. Within one start the lower level
+    /// wins, because that can only delay activation.
+    fn precedence(&self) -> impl Ord {
+        (self.start, Reverse(self.level), &self.version, &self.commit)
+    }
+}
+
+/// The latest announcement of each member.
+#[derive(Clone, Default, PartialEq, Eq, Debug)]
+pub struct Announcements(BTreeMap<Uid, Announcement>);
+
+impl Announcements {
+    /// Records an announcement unless a later one is known. Returns whether anything changed.
+    pub fn merge(&mut self, member: Uid, announcement: Announcement) -> bool {
+        let known = self.0.get(&member);
+        let is_news = known.is_none_or(|known| known.precedence() < announcement.precedence());
+        if is_news {
+            self.0.insert(member, announcement);
+        }
+        is_news
+    }
+
+    /// The announcement of a member, unless it has since been seen to start again: it may be running
+    /// another build now.
+    pub fn current(&self, member: Uid, last_start: u64) -> Option<&Announcement> {
+        self.0.get(&member).filter(|announcement| announcement.start >= last_start)
+    }
+
+    /// Drops the announcements of former members, and returns those members.
+    pub fn retain(&mut self, is_member: impl Fn(Uid) -> bool) -> Vec<Uid> {
+        self.0.extract_if(.., |uid, _| !is_member(*uid)).map(|(uid, _)| uid).collect()
+    }
+
+    /// All announcements, by member.
+    pub fn iter(&self) -> impl Iterator<Item = (Uid, &Announcement)> {
+        self.0.iter().map(|(uid, announcement)| (*uid, announcement))
+    }
+
+    /// A hash by which two nodes detect that they should exchange announcements; never 0. It omits
+    /// start counts, so that an ordinary restart causes no exchange.
+    pub fn digest(&self) -> u64 {
+        let mut hash = Sha256::new();
+        for (uid, announcement) in &self.0 {
+            hash.update(uid.to_bytes());
+            hash.update(announcement.level.0.to_be_bytes());
+            for text in [&announcement.version, &announcement.commit] {
+                hash.update((text.len() as u64).to_be_bytes());
+                hash.update(text);
+            }
+        }
+        let hash: [u8; 32] = hash.finalize().into();
+        u64::from_be_bytes(*hash.first_chunk().expect("32 bytes begin with 8")).max(1)
+    }
+}
+
+/// What a node knows when it decides whether to activate a level.
+#[derive(Clone, Copy, Debug)]
+pub struct Readiness {
+    /// The lowest level among all members, including those that are down, joining or leaving.
+    pub lowest: Level,
+    /// The number of members.
+    pub members: usize,
+    /// The number of members that are up, including this node.
+    pub up: usize,
+    /// Whether every connected peer reports the same announcements and layout as this node.
+    pub peers_agree: bool,
+}
+
+impl Readiness {
+    /// The level to activate, if any. A node that is isolated or behind waits, because it may have
+    /// missed a rollback or the join of an older node.
+    pub fn level_to_activate(self, active: Level) -> Option<Level> {
+        let is_informed = self.peers_agree && 2 * self.up > self.members;
+        (is_informed && self.lowest > active).then_some(self.lowest)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    fn announcement(start: u64, level: u32) -> Announcement {
+        Announcement { start, level: Level(level), version: String::new(), commit: String::new() }
+    }
+
+    #[test]
+    fn this_build_supports_its_newest_feature() {
+        assert_eq!(Feature::CounterTtl.level(), Level::NEWEST);
+    }
+
+    #[test]
+    fn releases_that_announce_nothing_are_told_apart_by_their_heartbeats() {
+        assert_eq!(Level::from_heartbeat(0, false), Level::FIRST);
+        assert_eq!(Level::from_heartbeat(0, true), Level::UNANNOUNCED);
+        assert_eq!(Level::from_heartbeat(3, false), Level(3));
+    }
+
+    #[test]
+    fn a_level_is_usable_only_after_activation_and_then_permanently() {
+        assert_eq!(Level(2).usable(Level(1)), Level(1));
+        assert_eq!(Level(2).usable(Level(3)), Level(2));
+        assert_eq!(Level(3).usable(Level(1)), Level(3));
+        assert!(Level(2).admits(Level(1)) && Level(3).admits(Level(4)));
+        assert!(!Level(3).admits(Level(2)));
+    }
+
+    #[test]
+    fn a_rollback_replaces_the_earlier_announcement() {
+        let mut known = Announcements::default();
+        assert!(known.merge(Uid(1), announcement(5, 3)));
+        assert_eq!(known.current(Uid(1), 6), None, "it has restarted since");
+        assert!(known.merge(Uid(1), announcement(6, 2)));
+        assert!(!known.merge(Uid(1), announcement(5, 3)));
+        assert_eq!(known.current(Uid(1), 6), Some(&announcement(6, 2)));
+    }
+
+    #[test]
+    fn the_digest_changes_with_the_level_but_not_with_a_restart() {
+        let mut known = Announcements::default();
+        known.merge(Uid(1), announcement(1, 2));
+        let before = known.digest();
+        known.merge(Uid(1), announcement(2, 2));
+        assert_eq!(known.digest(), before);
+        known.merge(Uid(1), announcement(3, 3));
+        assert_ne!(known.digest(), before);
+        assert_eq!(known.retain(|_| false), [Uid(1)]);
+    }
+
+    #[test]
+    fn only_an_informed_node_activates_and_the_level_never_falls() {
+        let ready = Readiness { lowest: Level(3), members: 4, up: 3, peers_agree: true };
+        assert_eq!(ready.level_to_activate(Level(2)), Some(Level(3)));
+        assert_eq!(ready.level_to_activate(Level(3)), None);
+        assert_eq!(ready.level_to_activate(Level(4)), None);
+        assert_eq!(Readiness { up: 2, ..ready }.level_to_activate(Level(2)), None);
+        assert_eq!(Readiness { peers_agree: false, ..ready }.level_to_activate(Level(2)), None);
+    }
+
+    proptest! {
+        #[test]
+        fn the_order_of_announcements_does_not_matter(
+            received in prop::collection::vec((0..3_u128, 0..3_u64, 1..4_u32), 0..12)
+        ) {
+            let (mut forward, mut backward) = (Announcements::default(), Announcements::default());
+            for (uid, start, level) in &received {
+                forward.merge(Uid(*uid), announcement(*start, *level));
+            }
+            for (uid, start, level) in received.iter().rev() {
+                backward.merge(Uid(*uid), announcement(*start, *level));
+            }
+            prop_assert_eq!(forward, backward);
+        }
+    }
+}

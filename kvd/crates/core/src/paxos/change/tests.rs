@@ -1,0 +1,268 @@
+//! Deduplication, with and without a request history, and the leases of counters.
+
+use super::super::history::{REFUSALS_MAX, WRITES_MAX};
+use super::*;
+use crate::paxos::Lease;
+use crate::version::object::Object;
+use proptest::prelude::*;
+
+/// A register and the proposer that changes it.
+#[derive(Clone)]
+struct Key {
+    register: Register,
+    proposer: Proposer,
+}
+
+impl Key {
+    fn new(keeps_history: bool) -> Self {
+        let proposer = Proposer { keeps_history, ..Proposer::default() };
+        Self { register: Register::default(), proposer }
+    }
+
+    /// Decides a request, and passes the new state through its encoding.
+    fn apply(&mut self, change: &Change) -> Done {
+        self.proposer.ballot = Ballot { time: self.proposer.ballot.time + 1, tag: 1 };
+        let applied = change.apply_after(&self.proposer, &self.register, |_| 0);
+        let stored = Object::decode(applied.register.object().encode().into()).unwrap();
+        assert_eq!(&stored, applied.register.object());
+        self.register = Register::of(stored);
+        applied.done
+    }
+
+    fn sum(&mut self, change: &Change) -> Result<i64, Done> {
+        match self.apply(change) {
+            Done::Added(_, sum) => Ok(sum),
+            other => Err(other),
+        }
+    }
+}
+
+fn id(client: u64, sequence: u64) -> RequestId {
+    RequestId(u128::from(client) << 64 | u128::from(sequence))
+}
+
+fn add(request: RequestId) -> Change {
+    let what = What::More { by: 1, ends_ms: None };
+    Change { request, attempt: Attempt::First, condition: Condition::None, what }
+}
+
+fn write(request: RequestId, value: Option<&'static str>, condition: Condition) -> Change {
+    let checksum = crc32fast::hash(value.unwrap_or_default().as_bytes());
+    let value = value.map(|text| Value::Plain(text.into()));
+    let record = Record { value, request, checksum, rank: None, ends_ms: None };
+    Change { request, attempt: Attempt::First, condition, what: What::This(record) }
+}
+
+fn retry(change: &Change) -> Change {
+    Change { attempt: Attempt::Retry, ..change.clone() }
+}
+
+#[test]
+fn one_busy_client_does_not_evict_the_others() {
+    for keeps_history in [false, true] {
+        let mut key = Key::new(keeps_history);
+        let first = write(id(1, 1), Some("0"), Condition::None);
+        key.apply(&first);
+        (1..=1000).for_each(|sequence| _ = key.apply(&add(id(2 + sequence % 7, sequence))));
+        assert_eq!(key.apply(&retry(&first)), Done::Written(SUPERSEDED));
+        assert_eq!(key.apply(&add(id(2, 7))), Done::Fenced);
+        assert_eq!(key.sum(&retry(&add(id(2, 1001)))), Ok(1001));
+    }
+}
+
+#[test]
+fn the_most_recent_random_ids_are_recorded() {
+    let random = |n: u128| RequestId(n.wrapping_mul(0x2360_ed05_1fc6_5da4_4385_df64_9fcc_f645));
+    let mut key = Key::new(true);
+    (1..=1000).for_each(|n| _ = key.apply(&add(random(n))));
+    for n in 1..=1000 {
+        let is_recorded = n > 1000 - WRITES_MAX as u128;
+        let expected = if is_recorded { Ok(n as i64) } else { Err(Done::Forgotten) };
+        assert_eq!(key.sum(&retry(&add(random(n)))), expected);
+    }
+}
+
+#[test]
+fn the_context_of_a_superseded_retry_matches_nothing() {
+    for keeps_history in [false, true] {
+        let mut key = Key::new(keeps_history);
+        let first = write(id(0, 1), Some("a"), Condition::None);
+        let done = key.apply(&first);
+        assert_eq!(key.apply(&retry(&first)), done);
+        key.apply(&write(id(2, 1), Some("b"), Condition::None));
+        assert_eq!(key.apply(&retry(&first)), Done::Written(SUPERSEDED));
+        let stale = write(id(3, 1), Some("c"), Condition::Unchanged(Clock::of_dots([SUPERSEDED])));
+        assert_eq!(key.apply(&stale), Done::Otherwise);
+        assert_eq!(Key::new(keeps_history).apply(&stale), Done::Otherwise);
+    }
+}
+
+#[test]
+fn uuid_v7_ids_from_one_millisecond_are_distinct_requests() {
+    let uuid = |random: u64| id(0x0190_0000_0000_7abc, 1 << 63 | random);
+    let mut key = Key::new(true);
+    assert_eq!((key.sum(&add(uuid(9))), key.sum(&add(uuid(3)))), (Ok(1), Ok(2)));
+    let mut key = Key::new(false);
+    assert_eq!((key.sum(&add(uuid(9))), key.sum(&add(uuid(3)))), (Ok(1), Err(Done::Fenced)));
+}
+
+#[test]
+fn a_refusal_decided_by_a_retry_outlasts_other_traffic() {
+    let mut key = Key::new(true);
+    let holder = write(id(1, 1), Some("holder"), Condition::Absent);
+    let contender = write(id(2, 1), Some("contender"), Condition::Absent);
+    let held = key.apply(&holder);
+    assert_eq!(key.apply(&retry(&contender)), Done::Otherwise);
+    for client in 10..10 + 4 * REFUSALS_MAX as u64 {
+        assert_eq!(key.apply(&write(id(client, 1), Some("x"), Condition::Absent)), Done::Otherwise);
+    }
+    assert_eq!(key.apply(&retry(&holder)), held, "refusals do not evict writes");
+    key.apply(&write(id(1, 2), None, Condition::None));
+    assert_eq!(key.apply(&contender), Done::Otherwise, "the delayed first attempt");
+    assert!(key.register.value().is_none());
+}
+
+#[test]
+fn a_recorded_no_op_does_not_change_the_version() {
+    let mut key = Key::new(true);
+    let unwritten = Condition::Unchanged(key.register.context());
+    let delete = write(id(1, 1), None, Condition::None);
+    assert_eq!(key.apply(&delete), Done::Read);
+    assert!(matches!(key.apply(&write(id(2, 1), Some("v"), unwritten)), Done::Written(_)));
+    assert_eq!(key.apply(&delete), Done::Written(SUPERSEDED));
+    assert!(key.register.value().is_some());
+}
+
+#[test]
+fn a_retry_is_unknown_if_its_history_may_have_been_collected() {
+    let mut key = Key::new(true);
+    (key.proposer.now_ms, key.proposer.collected) = (RETRY_WINDOW_MS, Counter::at_ms(5).0);
+    assert_eq!(key.sum(&retry(&add(id(1, 1)))), Err(Done::Forgotten));
+    assert_eq!(key.sum(&add(id(2, 1))), Ok(1));
+    key.proposer.now_ms += 5;
+    assert_eq!(key.sum(&retry(&add(id(3, 1)))), Ok(2));
+}
+
+#[test]
+fn a_retry_across_the_upgrade_is_not_applied_again() {
+    let mut key = Key::new(false);
+    assert_eq!((key.sum(&add(id(1, 1))), key.sum(&add(id(2, 1)))), (Ok(1), Ok(2)));
+    key.proposer.keeps_history = true;
+    assert_eq!(key.sum(&retry(&add(id(2, 1)))), Ok(2));
+    assert_eq!(key.sum(&add(id(3, 1))), Ok(3));
+    assert_eq!(key.sum(&retry(&add(id(1, 1)))), Err(Done::Forgotten), "its sum is not recorded");
+    key.proposer.keeps_history = false; // a node that has not yet learned of the activation
+    assert_eq!((key.sum(&add(id(4, 1))), key.sum(&add(id(3, 1)))), (Ok(4), Ok(3)));
+}
+
+#[test]
+fn a_second_round_is_unknown_only_if_the_first_may_have_been_forgotten() {
+    for keeps_history in [false, true] {
+        let mut before = Key::new(keeps_history);
+        (1..100).for_each(|client| _ = before.apply(&add(id(client, 0))));
+        // The first round was decided, or it was not.
+        for first in [100, 101] {
+            for others in 0..2 * WRITES_MAX as u64 {
+                let mut key = before.clone();
+                (first..101 + others).for_each(|client| _ = key.apply(&add(id(client, 0))));
+                key.proposer.sent = Some(Sent { after: before.register.last_request() });
+                match key.apply(&add(id(100, 0))) {
+                    Done::Forgotten if first == 100 && !keeps_history => assert!(others > 0),
+                    Done::Forgotten => assert!(others >= WRITES_MAX as u64),
+                    _ => assert_eq!(number(&key.register), Some(100 + others as i64)),
+                }
+            }
+        }
+    }
+}
+
+fn add_with_ttl(request: RequestId, ttl_ms: u64) -> Change {
+    Change { what: What::More { by: 1, ends_ms: Some(end_after(ttl_ms)) }, ..add(request) }
+}
+
+fn put_with_ttl(request: RequestId, ttl_ms: u64) -> Change {
+    let mut put = write(request, Some("100"), Condition::None);
+    if let What::This(record) = &mut put.what {
+        record.ends_ms = Some(end_after(ttl_ms));
+    }
+    put
+}
+
+fn expire(request: RequestId, origin: Dot) -> Change {
+    let tombstone = Record { value: None, request, checksum: 0, rank: None, ends_ms: None };
+    Change { what: What::Expire(tombstone), condition: Condition::Leased(origin), ..add(request) }
+}
+
+#[test]
+fn an_add_restarts_the_ttl_only_below_level_4() {
+    let mut key = Key::new(true);
+    let expiry_after_add = |key: &mut Key, now_ms| {
+        key.proposer.now_ms = now_ms;
+        key.apply(&add_with_ttl(id(1, now_ms), 1000));
+        key.register.lease().unwrap().expires_at_ms()
+    };
+    assert_eq!([10, 20].map(|now_ms| expiry_after_add(&mut key, now_ms)), [1010, 1020]);
+    assert!(key.register.object().history()[0] <= 1, "level 3 cannot decode other flags");
+    key.proposer.keeps_ttl_origin = true;
+    assert_eq!([30, 40].map(|now_ms| expiry_after_add(&mut key, now_ms)), [1020, 1020]);
+}
+
+/// A random sequence of operations, compared with a model that numbers the leases. Expiry
+/// proposals and proposers' deadlines name any lease that ever existed, as delayed ones do, and the
+/// wall clock jumps in both directions.
+#[test]
+fn a_lease_outlasts_adds_and_expires_only_its_own_window() {
+    let step = (0..8_u8, 0..3_usize, 1..5_u64, 0..1_000_000_u64);
+    proptest!(|(steps in prop::collection::vec(step, 1..60))| {
+        let mut key = Key::new(true);
+        key.proposer.keeps_ttl_origin = true;
+        let (mut leases, mut adds) = (Vec::<Lease>::new(), Vec::new());
+        // The sum, and the index of its lease.
+        let mut model: Option<(i64, Option<usize>)> = None;
+        for (client, (operation, age, ttl_ms, now_ms)) in (1..).zip(steps) {
+            let (request, named) = (id(client, 1), leases.len().checked_sub(1 + age));
+            let is_named = named.is_some() && model.is_some_and(|(_, lease)| lease == named);
+            let origin = named.map(|at| leases[at].origin);
+            (key.proposer.now_ms, key.proposer.expired) = (now_ms, None);
+            match operation {
+                0..=3 => {
+                    if operation == 0 {
+                        key.proposer.expired = origin;
+                        model = model.filter(|_| !is_named);
+                    }
+                    let has_ttl = operation != 1;
+                    let change = if has_ttl { add_with_ttl(request, ttl_ms) } else { add(request) };
+                    let (sum, _) = model.get_or_insert((0, has_ttl.then_some(leases.len())));
+                    *sum += 1;
+                    prop_assert_eq!(key.sum(&change), Ok(*sum));
+                    adds.push((change, *sum));
+                }
+                4 => {
+                    key.apply(&put_with_ttl(request, ttl_ms));
+                    model = Some((100, Some(leases.len())));
+                }
+                5 => {
+                    key.apply(&expire(request, origin.unwrap_or(UNWRITTEN)));
+                    model = model.filter(|_| !is_named);
+                }
+                6 => {
+                    key.apply(&write(request, None, Condition::None));
+                    model = None;
+                }
+                _ => {
+                    key.proposer.expired = origin;
+                    if let Some((change, sum)) = adds.iter().rev().nth(age) {
+                        prop_assert_eq!(key.sum(&retry(change)), Ok(*sum));
+                    }
+                }
+            }
+            let lease = model.and_then(|(_, lease)| lease);
+            if lease == Some(leases.len()) {
+                leases.push(Lease { origin: key.register.name().unwrap(), ttl_ms });
+            }
+            prop_assert_eq!(key.register.lease(), lease.map(|at| leases[at]));
+            let stored = key.register.value().and_then(object::number);
+            prop_assert_eq!(stored, model.map(|(sum, _)| sum));
+        }
+    });
+}

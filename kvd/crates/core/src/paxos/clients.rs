@@ -1,0 +1,58 @@
+//! The client table: the last request of each client that recently wrote a register.
+//!
+//! Registers use it instead of a request history until every member can decode one. After that the
+//! table is only consulted, and it is dropped when the history first evicts a write.
+//!
+//! A request ID is read as a client ID (8 bytes) and a sequence number (8 bytes). The table is stored
+//! in the object's version vector: the actor is the entry's age (6 bits) and a hash of the client ID
+//! (58 bits), and the counter is the sequence number.
+
+use crate::id::RequestId;
+use crate::small_map::SmallMap;
+use crate::version::hlc::Counter;
+use crate::version::vector::Actor;
+
+/// Clients that a register remembers. With one more it forgets the one that has not written for longest.
+pub(super) const CLIENTS_MAX: usize = 64;
+
+const AGE_BITS: u32 = CLIENTS_MAX.ilog2();
+const HASH_BITS: u32 = u64::BITS - AGE_BITS;
+
+/// As they are stored: who wrote last comes first.
+pub(super) type Clients = SmallMap<Actor, Counter>;
+
+/// Whether the request's client has since sent a later one. The table cannot tell whether such a
+/// request was applied.
+pub(super) fn fences(clients: &Clients, request: RequestId) -> bool {
+    let (client, number) = parts_of(request);
+    entries(clients).any(|(known, last)| known == client && number < last)
+}
+
+/// Whether this is the last applied request of its client. If so, every client that has written
+/// since is in the table too.
+pub(super) fn is_last(clients: &Clients, request: RequestId) -> bool {
+    entries(clients).any(|entry| entry == parts_of(request))
+}
+
+/// Whether the table may have evicted a client.
+pub(super) fn is_full(clients: &Clients) -> bool {
+    clients.len() >= CLIENTS_MAX
+}
+
+/// The same clients once this request was carried out.
+pub(super) fn after(clients: &Clients, request: RequestId) -> Clients {
+    let (client, number) = parts_of(request);
+    let others = entries(clients).filter(|(other, _)| *other != client);
+    let by_age = (0..CLIENTS_MAX as u64).zip([(client, number)].into_iter().chain(others));
+    by_age.map(|(age, (client, last))| (Actor(age << HASH_BITS | client), last)).collect()
+}
+
+fn entries(clients: &Clients) -> impl Iterator<Item = (u64, Counter)> {
+    clients.iter().map(|(actor, last)| (actor.0 & (u64::MAX >> AGE_BITS), *last))
+}
+
+fn parts_of(request: RequestId) -> (u64, Counter) {
+    // Multiplicative hashing: clients may be told apart by their first digits as well as by their last.
+    let client = ((request.0 >> 64) as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> AGE_BITS;
+    (client, Counter(request.0 as u64))
+}

@@ -1,0 +1,271 @@
+//! The recent requests of a register and their results, used to deduplicate retries.
+//!
+//! There are three bounded lists, so that one kind of traffic cannot evict the record of another:
+//! applied writes, refusals, and requests that were decided by a retry. The last kind matters most,
+//! because an earlier attempt of such a request may still be in flight.
+//!
+//! The history also names the write that started the value's TTL, if adds have followed that write.
+//!
+//! ```text
+//! flags u8 (1: an applied write has been evicted; 2: a TTL origin follows, protocol level 4)
+//! TTL origin: actor u64, counter u64 (flag 2 only)
+//! 3 × list (writes, refusals, retries): count u8, then count × entry, oldest first
+//! entry: request id u128, fingerprint u32, verdict u8, sum i64 (verdict 1 only)
+//! ```
+
+use crate::id::RequestId;
+use crate::version::hlc::Counter;
+use crate::version::vector::{Actor, Dot};
+use bytes::{Buf, BufMut, Bytes};
+
+const HAS_EVICTED_WRITES: u8 = 1;
+const HAS_TTL_ORIGIN: u8 = 2;
+
+/// Maximum number of applied writes in a history.
+pub(super) const WRITES_MAX: usize = 64;
+
+/// Maximum number of refusals and no-ops in a history.
+pub(super) const REFUSALS_MAX: usize = 32;
+
+/// Maximum number of requests decided by a retry in a history.
+pub(super) const RETRIES_MAX: usize = 32;
+
+/// The result of a request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Verdict {
+    Written,
+    Added { sum: i64 },
+    NothingToDelete,
+    ConditionFailed,
+    NotANumber,
+}
+
+impl Verdict {
+    pub(super) fn is_write(self) -> bool {
+        matches!(self, Self::Written | Self::Added { .. })
+    }
+}
+
+/// One recorded request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Entry {
+    pub(super) request: RequestId,
+    /// Distinguishes different requests that a client sent with the same ID.
+    pub(super) fingerprint: u32,
+    pub(super) verdict: Verdict,
+}
+
+/// The request history of one register.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub(super) struct History {
+    /// The version that started the value's TTL, if it is not the current version.
+    pub(super) ttl_origin: Option<Dot>,
+    has_evicted_writes: bool,
+    writes: Vec<Entry>,
+    refusals: Vec<Entry>,
+    retries: Vec<Entry>,
+}
+
+impl History {
+    /// All recorded attempts with this ID.
+    pub(super) fn find(&self, request: RequestId) -> impl Iterator<Item = &Entry> {
+        self.entries().filter(move |entry| entry.request == request)
+    }
+
+    /// Whether the client that sent this request has since sent a later one.
+    pub(super) fn fences(&self, request: RequestId) -> bool {
+        self.entries().any(|entry| supersedes(entry.request, request))
+    }
+
+    /// Whether a write that was applied may be neither recorded nor fenced.
+    pub(super) fn has_evicted_writes(&self) -> bool {
+        self.has_evicted_writes
+    }
+
+    /// Whether this write, and therefore every later one, is recorded or fenced.
+    pub(super) fn reaches_back_to(&self, request: RequestId) -> bool {
+        self.writes.iter().any(|entry| entry.request == request)
+    }
+
+    /// Records the result of a request.
+    pub(super) fn record(&mut self, entry: Entry) {
+        if !entry.verdict.is_write() {
+            return push_bounded(&mut self.refusals, entry, REFUSALS_MAX);
+        }
+        self.writes.push(entry);
+        if self.writes.len() > WRITES_MAX {
+            // A superseded write stays fenced, so one busy client does not evict the others.
+            let writes = &self.writes;
+            let superseded = (0..writes.len()).find(|at| {
+                writes[at + 1..].iter().any(|later| supersedes(later.request, writes[*at].request))
+            });
+            self.has_evicted_writes |= superseded.is_none();
+            self.writes.remove(superseded.unwrap_or(0));
+        }
+    }
+
+    /// Protects an entry from eviction by first attempts. Returns false if it is already protected.
+    pub(super) fn record_retry(&mut self, entry: Entry) -> bool {
+        let is_new = !self.retries.contains(&entry);
+        if is_new {
+            push_bounded(&mut self.retries, entry, RETRIES_MAX);
+        }
+        is_new
+    }
+
+    fn entries(&self) -> impl Iterator<Item = &Entry> {
+        self.writes.iter().chain(&self.refusals).chain(&self.retries)
+    }
+
+    pub(super) fn encode(&self) -> Bytes {
+        let mut out = vec![if self.has_evicted_writes { HAS_EVICTED_WRITES } else { 0 }];
+        if let Some(origin) = self.ttl_origin {
+            out[0] |= HAS_TTL_ORIGIN;
+            out.put_u64(origin.actor.0);
+            out.put_u64(origin.counter.0);
+        }
+        for list in [&self.writes, &self.refusals, &self.retries] {
+            out.put_u8(list.len() as u8);
+            for entry in list {
+                out.put_u128(entry.request.0);
+                out.put_u32(entry.fingerprint);
+                match entry.verdict {
+                    Verdict::Written => out.put_u8(0),
+                    Verdict::Added { sum } => {
+                        out.put_u8(1);
+                        out.put_i64(sum);
+                    }
+                    Verdict::NothingToDelete => out.put_u8(2),
+                    Verdict::ConditionFailed => out.put_u8(3),
+                    Verdict::NotANumber => out.put_u8(4),
+                }
+            }
+        }
+        out.into()
+    }
+
+    /// Decodes a history. A malformed one is treated as fully evicted, so that no retry is applied
+    /// a second time.
+    pub(super) fn decode(bytes: &[u8]) -> Self {
+        if bytes.is_empty() {
+            return Self::default();
+        }
+        Self::parse(bytes).unwrap_or(Self { has_evicted_writes: true, ..Self::default() })
+    }
+
+    /// The TTL origin of an encoded history, without decoding its lists.
+    pub(super) fn decode_ttl_origin(mut bytes: &[u8]) -> Option<Dot> {
+        Self::parse_header(&mut bytes)?.ttl_origin
+    }
+
+    fn parse_header(bytes: &mut &[u8]) -> Option<Self> {
+        let known = HAS_EVICTED_WRITES | HAS_TTL_ORIGIN;
+        let flags = bytes.try_get_u8().ok().filter(|flags| flags & !known == 0)?;
+        let mut ttl_origin = None;
+        if flags & HAS_TTL_ORIGIN != 0 {
+            let actor = Actor(bytes.try_get_u64().ok()?);
+            ttl_origin = Some(Dot { actor, counter: Counter(bytes.try_get_u64().ok()?) });
+        }
+        let has_evicted_writes = flags & HAS_EVICTED_WRITES != 0;
+        Some(Self { ttl_origin, has_evicted_writes, ..Self::default() })
+    }
+
+    fn parse(mut bytes: &[u8]) -> Option<Self> {
+        let header = Self::parse_header(&mut bytes)?;
+        let writes = parse_list(&mut bytes, WRITES_MAX)?;
+        let refusals = parse_list(&mut bytes, REFUSALS_MAX)?;
+        let retries = parse_list(&mut bytes, RETRIES_MAX)?;
+        bytes.is_empty().then_some(Self { writes, refusals, retries, ..header })
+    }
+}
+
+fn parse_list(bytes: &mut &[u8], count_max: usize) -> Option<Vec<Entry>> {
+    let count = bytes.try_get_u8().ok().filter(|count| usize::from(*count) <= count_max)?;
+    let entry = |_| {
+        let request = RequestId(bytes.try_get_u128().ok()?);
+        let fingerprint = bytes.try_get_u32().ok()?;
+        let verdict = match bytes.try_get_u8().ok()? {
+            0 => Verdict::Written,
+            1 => Verdict::Added { sum: bytes.try_get_i64().ok()? },
+            2 => Verdict::NothingToDelete,
+            3 => Verdict::ConditionFailed,
+            4 => Verdict::NotANumber,
+            _ => return None,
+        };
+        Some(Entry { request, fingerprint, verdict })
+    };
+    (0..count).map(entry).collect()
+}
+
+fn push_bounded(list: &mut Vec<Entry>, entry: Entry, count_max: usize) {
+    list.push(entry);
+    if list.len() > count_max {
+        list.remove(0);
+    }
+}
+
+/// Whether both IDs have the form client ID plus sequence number, and `later` follows `earlier`.
+fn supersedes(later: RequestId, earlier: RequestId) -> bool {
+    later.0 >> 64 == earlier.0 >> 64 && later.0 > earlier.0 && !is_uuid_v7(earlier)
+}
+
+/// UUIDv7 IDs (RFC 9562) from the same millisecond may share their first half without coming from
+/// the same client, and their second half is random.
+fn is_uuid_v7(request: RequestId) -> bool {
+    (request.0 >> 76) & 0xf == 7 && (request.0 >> 62) & 0b11 == 0b10
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    fn entry() -> impl Strategy<Value = Entry> {
+        let verdict = prop_oneof![
+            Just(Verdict::Written),
+            any::<i64>().prop_map(|sum| Verdict::Added { sum }),
+            Just(Verdict::NothingToDelete),
+            Just(Verdict::ConditionFailed),
+            Just(Verdict::NotANumber),
+        ];
+        (0..100_u128, any::<u64>(), any::<u32>(), verdict).prop_map(
+            |(client, sequence, fingerprint, verdict)| {
+                let request = RequestId(client << 64 | u128::from(sequence));
+                Entry { request, fingerprint, verdict }
+            },
+        )
+    }
+
+    proptest! {
+        #[test]
+        fn no_applied_write_is_lost_silently(
+            entries in prop::collection::vec((entry(), any::<bool>()), 0..300),
+            origin: Option<(u64, u64)>,
+        ) {
+            let dot = |(actor, counter)| Dot { actor: Actor(actor), counter: Counter(counter) };
+            let mut history = History { ttl_origin: origin.map(dot), ..History::default() };
+            for (entry, is_retry) in &entries {
+                history.record(*entry);
+                if *is_retry {
+                    history.record_retry(*entry);
+                }
+            }
+            prop_assert_eq!(&History::decode(&history.encode()), &history);
+            prop_assert_eq!(History::decode_ttl_origin(&history.encode()), history.ttl_origin);
+            for (entry, _) in entries.iter().filter(|(entry, _)| entry.verdict.is_write()) {
+                let is_recorded = history.find(entry.request).next().is_some();
+                prop_assert!(
+                    is_recorded || history.fences(entry.request) || history.has_evicted_writes()
+                );
+            }
+        }
+
+        #[test]
+        fn arbitrary_bytes_round_trip_or_count_as_evicted(
+            bytes in prop::collection::vec(0..5_u8, 1..60)
+        ) {
+            let history = History::decode(&bytes);
+            prop_assert!(history.has_evicted_writes() || history.encode() == bytes);
+        }
+    }
+}

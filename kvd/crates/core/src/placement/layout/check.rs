@@ -1,0 +1,139 @@
+//! What every layout keeps to, whoever made it.
+
+use super::Layout;
+use super::error::LayoutError;
+use super::limits::*;
+use super::name::{check_name, is_address};
+use crate::placement::member::{Member, WEIGHT_MAX};
+use crate::placement::table::Table;
+use std::collections::BTreeSet;
+
+impl Layout {
+    pub(super) fn check_facts(&self) -> Result<(), LayoutError> {
+        check_name("cluster", &self.cluster_name)?;
+        let (depth, parents) = (self.depth, self.parents.len());
+        let first = depth == 1 && parents == 0;
+        let later = (2..=DEPTH_MAX).contains(&depth) && (1..=PARENTS_MAX).contains(&parents);
+        if !first && !later {
+            return Err(LayoutError::Depth { depth, parents });
+        }
+        let (found, stamp) = self.spread;
+        if !(1..=N_MAX).contains(&found) || !(1..=depth).contains(&stamp) {
+            return Err(LayoutError::Spread { found });
+        }
+        if self.note.len() > NOTE_BYTES_MAX {
+            return Err(LayoutError::Note { found: self.note.len() });
+        }
+        if !(PARTITION_BITS..=PARTITION_BITS_MAX).contains(&self.partition_bits) {
+            return Err(LayoutError::PartitionBits { found: self.partition_bits });
+        }
+        self.check_members()?;
+        self.check_keyspaces()
+    }
+
+    pub(super) fn check_members(&self) -> Result<(), LayoutError> {
+        check_member_count(self.members.len())?;
+        self.members.iter().try_for_each(Member::check)?;
+        // First, so that two members of one uid are said to be that, not out of order.
+        check_distinct("uid", self.members.iter().map(|member| member.uid))?;
+        check_distinct("name", self.members.iter().map(|member| &member.name))?;
+        check_distinct("address", self.members.iter().map(|member| &member.address))?;
+        self.removed.values().try_for_each(|removed| check_name("node", &removed.name))?;
+        if let Some(both) = self.members.iter().find(|it| self.removed.contains_key(&it.uid)) {
+            return Err(LayoutError::BothThereAndRemoved { uid: both.uid });
+        }
+        check_ascending("members", self.members.iter().map(|member| member.uid))
+    }
+
+    pub(super) fn check_keyspaces(&self) -> Result<(), LayoutError> {
+        check_keyspace_count(self.keyspaces.len())?;
+        let mut names = BTreeSet::new();
+        for keyspace in self.keyspaces.values() {
+            keyspace.check()?;
+            let (name, n) = (keyspace.name.clone(), keyspace.n);
+            let (members, depth, stamp) = (self.members.len(), self.depth, keyspace.stamp);
+            if usize::from(n) > members {
+                return Err(LayoutError::NAboveMembers { keyspace: name, n, members });
+            }
+            if !(1..=depth).contains(&stamp) {
+                return Err(LayoutError::Stamp { keyspace: name, stamp, depth });
+            }
+            if self.dropped.contains_key(&keyspace.id()) || !names.insert(&keyspace.name) {
+                return Err(LayoutError::KeyspaceTwice { name });
+            }
+        }
+        match self.keyspace(DEFAULT_KEYSPACE) {
+            Some(_) => Ok(()),
+            None => Err(LayoutError::NoDefaultKeyspace),
+        }
+    }
+
+    pub(super) fn check_tables(&self) -> Result<(), LayoutError> {
+        let wanted = self.wanted_tables();
+        if !self.tables.keys().eq(&wanted) {
+            let found = self.tables.keys().copied().collect();
+            return Err(LayoutError::Tables { found, wanted: wanted.into_iter().collect() });
+        }
+        self.tables.values().try_for_each(|table| check_table(table, self.members.len()))
+    }
+}
+
+impl Member {
+    fn check(&self) -> Result<(), LayoutError> {
+        check_name("node", &self.name)?;
+        check_name("zone", &self.zone)?;
+        if !is_address(&self.address) {
+            return Err(LayoutError::Address { address: self.address.clone() });
+        }
+        if !(1..=WEIGHT_MAX).contains(&self.weight) {
+            return Err(LayoutError::Weight { name: self.name.clone(), weight: self.weight });
+        }
+        Ok(())
+    }
+}
+
+fn check_table(table: &Table, members: usize) -> Result<(), LayoutError> {
+    for (partition, row) in table.slots().chunks_exact(usize::from(table.n())).enumerate() {
+        let distinct = (1..row.len()).all(|place| !row[..place].contains(&row[place]));
+        if !distinct || row.iter().any(|&slot| usize::from(slot) >= members) {
+            let (partition, row) = (partition as u32, row.to_vec());
+            return Err(LayoutError::Row { n: table.n(), partition, row });
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn check_member_count(found: usize) -> Result<(), LayoutError> {
+    match found {
+        0 => Err(LayoutError::NoMembers),
+        1..=MEMBERS_MAX => Ok(()),
+        _ => Err(LayoutError::TooManyMembers { found }),
+    }
+}
+
+pub(super) fn check_keyspace_count(found: usize) -> Result<(), LayoutError> {
+    let allowed = KEYSPACES_JOINED_MAX;
+    if found <= allowed { Ok(()) } else { Err(LayoutError::TooManyKeyspaces { found, allowed }) }
+}
+
+fn check_distinct<T: Ord + ToString>(
+    what: &'static str,
+    values: impl Iterator<Item = T>,
+) -> Result<(), LayoutError> {
+    let mut seen = BTreeSet::new();
+    for value in values {
+        if seen.contains(&value) {
+            return Err(LayoutError::Duplicate { what, value: value.to_string() });
+        }
+        seen.insert(value);
+    }
+    Ok(())
+}
+
+pub(super) fn check_ascending<T: Ord>(
+    what: &'static str,
+    values: impl Iterator<Item = T>,
+) -> Result<(), LayoutError> {
+    let ascending = values.is_sorted_by(|a, b| a < b);
+    if ascending { Ok(()) } else { Err(LayoutError::Order { what }) }
+}

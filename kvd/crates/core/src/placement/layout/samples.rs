@@ -1,0 +1,59 @@
+//! Sample layouts for the tests of this crate and of the crates that depend on it.
+
+use super::{
+    Change, Conflicts, DEFAULT_KEYSPACE, Keyspace, Layout, LayoutError, Member, Mode,
+    VALUE_BYTES_MAX,
+};
+use crate::id::Uid;
+
+/// One member for each weight, dealt over `zones` zones; `seed` makes other uids.
+pub fn members(weights: &[u32], zones: usize, seed: u64) -> Vec<Member> {
+    let member = |(i, &weight): (usize, &u32)| Member {
+        // Fibonacci hashing: any scatter does, so that order of uids is not order of weights.
+        uid: Uid((u128::from(seed) + i as u128 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c)),
+        name: format!("n{i}"),
+        address: format!("10.0.0.{i}:7400"),
+        zone: format!("z{}", i % zones),
+        weight,
+    };
+    let mut members: Vec<Member> = weights.iter().enumerate().map(member).collect();
+    members.sort_by_key(|member| member.uid);
+    members
+}
+
+pub fn keyspace(name: &str, n: u8) -> Keyspace {
+    let (r, w) = (n / 2 + 1, n / 2 + 1);
+    let (name, mode) = (name.to_owned(), Mode::Sloppy);
+    let value_bytes_max = VALUE_BYTES_MAX;
+    let (compression, conflicts) = (None, Conflicts::Siblings);
+    let (ttl_ms, stamp, generation) = (0, 0, 0);
+    Keyspace {
+        name,
+        n,
+        r,
+        w,
+        mode,
+        compression,
+        conflicts,
+        group_by: None,
+        ttl_ms,
+        ttl_max_ms: 0,
+        value_bytes_max,
+        stamp,
+        generation,
+        made_as: None,
+    }
+}
+
+/// A first layout whose default keyspace has N=3.
+pub fn layout(weights: &[u32], zones: usize) -> Layout {
+    let default = keyspace(DEFAULT_KEYSPACE, 3);
+    Layout::genesis("test", members(weights, zones, 0), default).expect("the sample is valid")
+}
+
+impl Layout {
+    /// A child with one keyspace more.
+    pub fn with_keyspace(&self, keyspace: Keyspace) -> Result<Self, LayoutError> {
+        self.changed(&[Change::CreateKeyspace(keyspace)], Vec::new(), None)
+    }
+}

@@ -1,0 +1,178 @@
+//! The pages that several replicas have of one part of a keyspace. Most copies are equal, so one replica sends the
+//! values and the others what they have beside them.
+
+use super::scan::{Order, Page};
+use crate::id::{KeyspaceId, Uid};
+use crate::key::token;
+use crate::version::object::{Object, Outline};
+use bytes::Bytes;
+
+/// A copy in a page.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Copied {
+    /// All of it.
+    Whole(Object),
+    /// All but the values.
+    Outline(Outline),
+}
+
+impl Copied {
+    /// Whether something of it is damaged.
+    pub fn is_partial(&self) -> bool {
+        matches!(self, Self::Whole(object) if object.is_partial())
+    }
+}
+
+impl From<Page> for Page<Copied> {
+    fn from(page: Page) -> Self {
+        let entries = page.entries.into_iter().map(|(key, object)| (key, Copied::Whole(object)));
+        Self { entries: entries.collect(), through: page.through }
+    }
+}
+
+/// What has come so far.
+#[derive(Debug)]
+pub struct Pages {
+    keyspace: KeyspaceId,
+    order: Order,
+    whole: Vec<Page>,
+    outlined: Vec<(Uid, Page<Copied>)>,
+}
+
+impl Pages {
+    /// None yet, of a walk in this order.
+    pub fn new(keyspace: KeyspaceId, order: Order) -> Self {
+        Self { keyspace, order, whole: Vec::new(), outlined: Vec::new() }
+    }
+
+    /// Takes that of a replica.
+    pub fn take(&mut self, from: Uid, page: Page<Copied>) {
+        if page.entries.iter().any(|(_, copy)| matches!(copy, Copied::Outline(_))) {
+            return self.outlined.push((from, page));
+        }
+        let whole = |(key, copy)| match copy {
+            Copied::Whole(object) => Some((key, object)),
+            Copied::Outline(_) => None,
+        };
+        let entries = page.entries.into_iter().filter_map(whole).collect();
+        self.whole.push(Page { entries, through: page.through });
+    }
+
+    /// Nothing more is under way: puts the values into the pages that came without. Returns who has others, or has
+    /// to send them since nobody did: these are to be asked again.
+    pub fn fill(&mut self) -> Vec<Uid> {
+        let mut again = Vec::new();
+        for (from, page) in std::mem::take(&mut self.outlined) {
+            match self.whole.iter().find_map(|whole| self.filled(&page, whole)) {
+                Some(page) => self.whole.push(page),
+                // With the values of one the others may do.
+                None if self.whole.is_empty() && !again.is_empty() => {
+                    self.outlined.push((from, page));
+                }
+                None => again.push(from),
+            }
+        }
+        again
+    }
+
+    /// A page with the values of `whole`, as far as that goes; `None`: it has others.
+    fn filled(&self, page: &Page<Copied>, whole: &Page) -> Option<Page> {
+        let through = [&page.through, &whole.through].into_iter().flatten().cloned();
+        let through = through.reduce(|one, other| self.order.nearer(one, other));
+        let is_reached = |(key, _): &(Bytes, Copied)| {
+            let place = (token(self.keyspace, key), key.clone());
+            through.as_ref().is_none_or(|end| self.order.reaches(end, &place))
+        };
+        let reached = page.entries.partition_point(is_reached);
+        let mut values = whole.entries.iter(); // in the same order
+        let mut entries = Vec::with_capacity(reached);
+        for (key, copy) in &page.entries[..reached] {
+            let object = match copy {
+                Copied::Whole(object) => object.clone(),
+                Copied::Outline(outline) => {
+                    outline.with_values_of(&values.find(|(other, _)| other == key)?.1)?
+                }
+            };
+            entries.push((key.clone(), object));
+        }
+        Some(Page { entries, through })
+    }
+
+    /// All of them.
+    pub fn into_whole(self) -> Vec<Page> {
+        self.whole
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::id::RequestId;
+    use crate::quorum::scan::join;
+    use crate::value::Value;
+    use crate::version::hlc::Counter;
+    use crate::version::object::Record;
+    use crate::version::vector::{Actor, Clock, Dot};
+    use proptest::prelude::*;
+    use std::collections::BTreeMap;
+
+    const KEYSPACE: KeyspaceId = KeyspaceId(7);
+
+    fn object(write: u64) -> Object {
+        let dot = Dot { actor: Actor(write), counter: Counter(1) };
+        let (value, request) = (Some(Value::Plain("v".into())), RequestId(write.into()));
+        let record = Record { value, request, checksum: 0, rank: None, ends_ms: None };
+        Object::from_parts(Clock::of_dots([dot]), [(dot, record)])
+    }
+
+    /// What a replica sends of these, up to a number of keys.
+    fn page(copies: &BTreeMap<u8, u64>, limit: usize, outlined: bool) -> Page<Copied> {
+        let key = |number: &u8| Bytes::from(vec![*number]);
+        let mut entries: Vec<_> =
+            copies.iter().map(|(it, write)| (key(it), object(*write))).collect();
+        entries.sort_by_key(|(key, _)| (token(KEYSPACE, key), key.clone()));
+        let through = entries.get(limit - 1).map(|(key, _)| (token(KEYSPACE, key), key.clone()));
+        entries.truncate(limit);
+        let copied =
+            |(number, (key, object)): (usize, (Bytes, Object))| match outlined && number % 4 > 0 {
+                true => (key, Copied::Outline(Outline::of(&object))),
+                false => (key, Copied::Whole(object)), // a small one
+            };
+        Page { entries: entries.into_iter().enumerate().map(copied).collect(), through }
+    }
+
+    fn copies() -> impl Strategy<Value = BTreeMap<u8, u64>> {
+        prop::collection::btree_map(0..40_u8, prop_oneof![8 => Just(1_u64), 1 => 2..4_u64], 0..30)
+    }
+
+    proptest! {
+        #[test]
+        fn with_outlines_it_comes_to_the_same(
+            replicas in prop::collection::vec((copies(), 1..30_usize, any::<bool>()), 1..4)
+        ) {
+            let mut pages = Pages::new(KEYSPACE, Order::Ascending);
+            let sent = |at: u128, outlined| {
+                let (copies, limit, _) = &replicas[at as usize];
+                page(copies, *limit, outlined)
+            };
+            let mut whole = Pages::new(KEYSPACE, Order::Ascending);
+            for (at, (.., outlined)) in (0..).zip(&replicas) {
+                pages.take(Uid(at), sent(at, *outlined));
+                whole.take(Uid(at), sent(at, false));
+            }
+            for round in 0.. {
+                let again = pages.fill();
+                if again.is_empty() {
+                    break;
+                }
+                prop_assert!(round < replicas.len(), "somebody is asked for ever");
+                again.into_iter().for_each(|uid| pages.take(uid, sent(uid.0, false)));
+            }
+            let [found, expected] = [pages, whole].map(|pages| {
+                let joined = join(KEYSPACE, pages.into_whole(), Order::Ascending);
+                (joined.page.entries, joined.page.through, joined.unlike)
+            });
+            prop_assert_eq!(found, expected);
+        }
+    }
+}

@@ -1,0 +1,351 @@
+//! When a damaged copy is whole again.
+//!
+//! A record whose checksum fails held acknowledged writes, and nobody can say which. So it has no
+//! vote in gets, and what is written to it meanwhile leaves a *partial* copy, which has none either.
+//! It is whole once it has the join of so many other copies that none of those writes can be missing.
+//! One that W of N replicas acknowledged, this one among them, is on W-1 of the others, and any
+//! N-W+1 of these have it between them. Copies that have no vote themselves (damaged, partial, of a
+//! node that lost data, of a replica that is not read any more) add what they hold, and do not count.
+//!
+//! So many whole copies may not exist: W is 1, or others are damaged too. Then the join of all that
+//! is left has to do. Lost by that is what no other readable copy has: a write that this replica alone
+//! acknowledged, or only replicas whose copies are damaged as well. If nothing is left at all the copy
+//! stays damaged, and a get says so rather than "not found".
+
+use crate::id::{KeyspaceId, LayoutId, Uid};
+use crate::placement::history::History;
+use crate::placement::preference;
+use crate::version::object::Object;
+use proto_base::token::Token;
+use std::collections::BTreeSet;
+
+/// Who else may have what a damaged copy held.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Others {
+    /// The layout whose replicas count: the one under which the key is read.
+    pub under: LayoutId,
+    /// Those replicas.
+    pub counted: Vec<Uid>,
+    /// So many of them have every write that was acknowledged.
+    pub needed: usize,
+    /// Who may have a copy besides. While copies move the only good one may be with a node that is to
+    /// give it up.
+    pub besides: Vec<Uid>,
+}
+
+impl Others {
+    /// Of the copy that `damaged` has of a key; `None`: no layout has its keyspace.
+    pub fn of(damaged: Uid, history: &History, keyspace: KeyspaceId, token: Token) -> Option<Self> {
+        let configs = history.configs(keyspace, token);
+        let parties = preference::parties(history, keyspace, token, None)?;
+        let read = configs.iter().find(|config| config.origin == parties.under)?;
+        let needed = match read.flipped {
+            true => (read.members.len() + 1).saturating_sub(read.w.into()),
+            false => usize::MAX, // it may lack what was acknowledged before it
+        };
+        let mut counted = parties.read;
+        counted.retain(|uid| *uid != damaged);
+        let is_gone = |uid: &Uid| history.head().member(*uid).is_none() && history.has_left(*uid);
+        let besides: BTreeSet<Uid> = configs
+            .iter()
+            .flat_map(|config| &config.members)
+            .copied()
+            .filter(|uid| *uid != damaged && !counted.contains(uid))
+            .filter(|uid| !history.is_lost(*uid) && !is_gone(uid))
+            .collect();
+        let besides = besides.into_iter().collect();
+        Some(Self { under: parties.under, counted, needed, besides })
+    }
+}
+
+/// A damaged copy being healed: it is fed what the others hold.
+#[derive(Debug)]
+pub struct Healing {
+    needed: usize,
+    whole: usize,
+    silent: BTreeSet<Uid>,
+    joined: Object,
+}
+
+/// What can be made of it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Healed {
+    /// With this join it is whole.
+    Whole(Object),
+    /// Nobody has anything of the key.
+    Lost,
+    /// These have not said what they hold, and may have what is missing.
+    Waits(BTreeSet<Uid>),
+}
+
+impl Healing {
+    /// Begins with what is left of the copy itself.
+    pub fn new(others: &Others, left: Object) -> Self {
+        let silent = others.counted.iter().chain(&others.besides).copied().collect();
+        Self { needed: others.needed, whole: 0, silent, joined: left.with_partial(false) }
+    }
+
+    /// What another holds, nothing if its copy is damaged too. `counts`: it is a replica that counts,
+    /// and its copy has a vote.
+    pub fn hear(&mut self, from: Uid, copy: &Object, counts: bool) {
+        if self.silent.remove(&from) {
+            self.joined.merge(copy);
+            self.whole += usize::from(counts);
+        }
+    }
+
+    /// Whether no more need be heard.
+    pub fn is_enough(&self) -> bool {
+        self.whole >= self.needed || self.silent.is_empty()
+    }
+
+    /// What can be made of what was heard.
+    pub fn outcome(self) -> Healed {
+        match () {
+            () if self.whole >= self.needed => Healed::Whole(self.joined),
+            () if !self.silent.is_empty() => Healed::Waits(self.silent),
+            () if self.joined.clock().is_empty() => Healed::Lost,
+            () => Healed::Whole(self.joined),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::id::RequestId;
+    use crate::placement::layout::samples::{keyspace, members};
+    use crate::placement::layout::{Change, DEFAULT_KEYSPACE, Keyspace, Layout};
+    use crate::quorum::read::{Read, ReadSpec, ReadStep};
+    use crate::quorum::sizes::Quorum;
+    use crate::value::Value;
+    use crate::version::hlc::Counter;
+    use crate::version::object::Record;
+    use crate::version::vector::{Actor, Clock, Dot};
+    use proptest::prelude::*;
+
+    const A: Uid = Uid(1);
+    const B: Uid = Uid(2);
+    const C: Uid = Uid(3);
+
+    fn write(number: u64) -> Object {
+        let dot = Dot { actor: Actor(number), counter: Counter(1) };
+        let value = Some(Value::Plain("v".into()));
+        let record = Record {
+            value,
+            request: RequestId(number.into()),
+            checksum: 0,
+            rank: None,
+            ends_ms: None,
+        };
+        Object::from_parts(Clock::of_dots([dot]), [(dot, record)])
+    }
+
+    fn has(object: &Object, number: u64) -> bool {
+        object.siblings().keys().any(|dot| dot.actor == Actor(number))
+    }
+
+    fn others(counted: &[Uid], needed: usize, besides: &[Uid]) -> Others {
+        let (counted, besides) = (counted.to_vec(), besides.to_vec());
+        Others { under: LayoutId(1), counted, needed, besides }
+    }
+
+    #[test]
+    fn one_stale_copy_of_three_heals_nothing() {
+        let mut healing = Healing::new(&others(&[A, B], 2, &[]), Object::damaged());
+        healing.hear(A, &write(1), true);
+        assert!(!healing.is_enough());
+        assert_eq!(healing.outcome(), Healed::Waits([B].into()));
+        let mut healing = Healing::new(&others(&[A, B], 2, &[]), Object::damaged());
+        healing.hear(A, &write(1), true);
+        healing.hear(B, &write(2), true);
+        assert!(matches!(healing.outcome(), Healed::Whole(join) if has(&join, 1) && has(&join, 2)));
+    }
+
+    #[test]
+    fn where_too_few_are_whole_all_that_is_left_has_to_do() {
+        let begin = || Healing::new(&others(&[A, B], 2, &[C]), Object::damaged());
+        let mut healing = begin();
+        healing.hear(A, &write(1), true);
+        healing.hear(B, &Object::damaged(), false);
+        assert!(!healing.is_enough(), "who is to give its copy up may have more");
+        healing.hear(C, &write(2), false);
+        assert!(healing.is_enough());
+        assert!(matches!(healing.outcome(), Healed::Whole(join) if has(&join, 1) && has(&join, 2)));
+        // None of them has anything: that it is absent would be a guess.
+        let mut healing = begin();
+        [A, B, C].iter().for_each(|uid| healing.hear(*uid, &Object::default(), *uid == A));
+        assert_eq!(healing.outcome(), Healed::Lost);
+        // Enough of them know that there was nothing.
+        let mut healing = begin();
+        [A, B].iter().for_each(|uid| healing.hear(*uid, &Object::default(), true));
+        assert_eq!(healing.outcome(), Healed::Whole(Object::default()));
+    }
+
+    #[test]
+    fn what_was_written_to_a_damaged_copy_is_part_of_the_join() {
+        let left = write(9).with_partial(true);
+        let healing = Healing::new(&others(&[], 1, &[]), left);
+        assert_eq!(healing.outcome(), Healed::Whole(write(9)), "the only replica there is");
+    }
+
+    #[test]
+    fn who_is_to_give_a_copy_up_is_asked_until_it_has_left() {
+        let default = keyspace(DEFAULT_KEYSPACE, 2);
+        let first = Layout::genesis("test", members(&[1, 1], 1, 0), default).unwrap();
+        let [one, other] = [0, 1].map(|at: usize| first.members()[at].uid);
+        let default = first.keyspace(DEFAULT_KEYSPACE).unwrap().clone();
+        let (id, token) = (default.id(), Token(7));
+        let history = History::new(first);
+        let of = |history: &History| Others::of(one, history, id, token).unwrap();
+        let before = of(&history);
+        assert_eq!((before.counted, before.needed), (vec![other], 3 - usize::from(default.w)));
+        assert_eq!(before.besides, []);
+        assert_eq!(Others::of(one, &history, KeyspaceId(7), token), None);
+
+        let alone = Change::SetKeyspace(Keyspace { n: 1, r: 1, w: 1, ..default });
+        let remove = Change::Remove { uid: other, lost: false };
+        let next = history.head().changed(&[alone, remove], Vec::new(), None).unwrap();
+        let mut history = history.with_child(next).unwrap();
+        let tasks = history.to_sync(one);
+        history = history.with_synced(one, &tasks);
+        history = history.with_closed(one).unwrap();
+        history = history.with_closed(other).unwrap();
+        let after = of(&history);
+        assert_eq!((after.counted, after.needed, after.besides), (vec![], 1, vec![other]));
+        assert_eq!(of(&history.with_left(other)).besides, []);
+    }
+
+    #[derive(Clone, Debug)]
+    enum Event {
+        /// A write that arrives at these.
+        Write(u8),
+        Damage(usize),
+        /// It tries to heal while these are silent.
+        Heal(usize, u8),
+        /// A strict get while these are silent, which asks from this one on.
+        Get(usize, u8),
+    }
+
+    fn event() -> impl Strategy<Value = Event> {
+        prop_oneof![
+            3 => any::<u8>().prop_map(Event::Write),
+            2 => (0usize..5).prop_map(Event::Damage),
+            2 => (0usize..5, any::<u8>(), any::<u8>()).prop_map(|(at, a, b)| Event::Heal(at, a & b)),
+            3 => (0usize..5, any::<u8>(), any::<u8>()).prop_map(|(at, a, b)| Event::Get(at, a & b)),
+        ]
+    }
+
+    /// N replicas of one key.
+    struct Replicas {
+        copies: Vec<Object>,
+        w: usize,
+    }
+
+    impl Replicas {
+        fn is_in(at: usize, set: u8) -> bool {
+            set >> at & 1 == 1
+        }
+
+        fn heal(&mut self, at: usize, silent: u8) {
+            if !self.copies[at].is_partial() {
+                return;
+            }
+            let n = self.copies.len();
+            let ids: Vec<Uid> = (0..n).filter(|it| *it != at).map(|it| Uid(it as u128)).collect();
+            let others = others(&ids, n + 1 - self.w, &[]);
+            let mut healing = Healing::new(&others, self.copies[at].clone());
+            for uid in ids.iter().filter(|uid| !Self::is_in(uid.0 as usize, silent)) {
+                let copy = &self.copies[uid.0 as usize];
+                healing.hear(*uid, copy, !copy.is_partial());
+            }
+            if let Healed::Whole(join) = healing.outcome() {
+                self.copies[at] = join;
+            }
+        }
+
+        /// A get of R = N-W+1, as its machine goes about it; nothing if R cannot be met.
+        fn get(&mut self, first: usize, silent: u8) -> Option<Object> {
+            let n = self.copies.len();
+            let quorum = Quorum { n: n as u8, needed: (n + 1 - self.w) as u8 };
+            let order = (0..n).map(|at| Uid(((first + at) % n) as u128)).collect();
+            let (fallbacks, also) = (Vec::new(), Vec::new());
+            let repair_first = Some(self.w as u8);
+            let spec = ReadSpec { quorum, order, fallbacks, repair_first, also };
+            let (mut read, mut steps) = Read::start(spec);
+            while let Some(step) = steps.pop() {
+                let next = match step {
+                    ReadStep::Answer => return Some(read.joined().clone()),
+                    ReadStep::Fail => return None,
+                    ReadStep::Ask(on) | ReadStep::Repair(on)
+                        if Self::is_in(on.0 as usize, silent) =>
+                    {
+                        match step {
+                            ReadStep::Ask(_) => read.fail(on),
+                            _ => read.repair_ended(on, false),
+                        }
+                    }
+                    ReadStep::Ask(on) => {
+                        self.heal(on.0 as usize, silent);
+                        match self.copies[on.0 as usize].clone() {
+                            copy if copy.is_partial() => read.damaged(on),
+                            copy => read.reply(on, copy),
+                        }
+                    }
+                    ReadStep::Repair(on) => {
+                        self.copies[on.0 as usize].merge(read.joined());
+                        read.repair_ended(on, true)
+                    }
+                };
+                steps.extend(next);
+            }
+            None
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(4_000))]
+
+        /// What is acknowledged is in every get with R + W > N, as long as any copy of it can be read.
+        #[test]
+        fn no_acknowledged_write_is_missed_whatever_is_damaged_and_healed(
+            n in 1usize..=5, w in 1usize..=5, events in prop::collection::vec(event(), 0..40)
+        ) {
+            let w = w.min(n);
+            let mut replicas = Replicas { copies: vec![Object::default(); n], w };
+            let mut acknowledged: Vec<u64> = Vec::new();
+            for (number, event) in events.into_iter().enumerate() {
+                match event {
+                    Event::Write(to) => {
+                        let to: Vec<usize> = (0..n).filter(|at| Replicas::is_in(*at, to)).collect();
+                        for at in &to {
+                            replicas.copies[*at].merge(&write(number as u64));
+                        }
+                        if to.len() >= w {
+                            acknowledged.push(number as u64);
+                        }
+                    }
+                    // Where there was nothing, nothing is damaged.
+                    Event::Damage(at) if at < n && !replicas.copies[at].clock().is_empty() => {
+                        replicas.copies[at] = Object::damaged();
+                    }
+                    Event::Heal(at, silent) if at < n => replicas.heal(at, silent),
+                    Event::Get(first, silent) => {
+                        let Some(seen) = replicas.get(first % n, silent) else { continue };
+                        for write in &acknowledged {
+                            let is_left = replicas.copies.iter().any(|copy| has(copy, *write));
+                            prop_assert!(has(&seen, *write) || !is_left, "{} is missed", write);
+                        }
+                    }
+                    _ => {}
+                }
+            }
+            // With everybody there nobody stays damaged, but where all is lost.
+            for at in 0..n {
+                replicas.heal(at, 0);
+            }
+            let is_anything_left = replicas.copies.iter().any(|copy| !copy.clock().is_empty());
+            prop_assert!(!is_anything_left || replicas.copies.iter().all(|copy| !copy.is_partial()));
+        }
+    }
+}

@@ -1,0 +1,360 @@
+//! Histories of one key on three replicas that lose and delay messages. No version that a removed
+//! record covered may ever be live again, on any replica or in any hint.
+
+use super::{Report, may_forget};
+use crate::id::{Incarnation, RequestId};
+use crate::value::Value;
+use crate::version::hlc::{Counter, HybridClock};
+use crate::version::object::{
+    Action, Additions, Intent, Minter, Object, Outline, ReadCoverage, Record, ReplicaRead, Scope,
+};
+use crate::version::vector::{Actor, Clock};
+use rand::rngs::SmallRng;
+use rand::{RngExt, SeedableRng};
+
+const REPLICAS: usize = 3;
+const TTL_MAX_MS: u64 = 480_000;
+const TICK_MS: u64 = TTL_MAX_MS / 8;
+const STEPS: usize = 32;
+const SEEDS: u64 = 5_000;
+
+/// A condition of the protocol that a run omits.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[allow(clippy::enum_variant_names, reason = "each variant names the condition that is left out")]
+enum Flaw {
+    /// A replica decides by its own record.
+    NoMajorityOfReports,
+    /// A majority waits no longer than all replicas do.
+    NoLongerWait,
+    /// A horizon omits the touches of replaced versions.
+    NoTouchedUntil,
+    /// A horizon ignores tombstones.
+    NoTombstones,
+    /// A replica that lost data counts.
+    NoVotes,
+    /// A touch reads one replica.
+    NoMajorityForTouch,
+    /// A touch does not repair the replicas that it read.
+    NoDurableRead,
+    /// A touch may extend a value that only its coordinator holds.
+    NoValueInRead,
+}
+
+struct Cluster {
+    rng: SmallRng,
+    flaw: Option<Flaw>,
+    now_ms: u64,
+    clock: HybridClock,
+    copies: [Object; REPLICAS],
+    votes: [bool; REPLICAS],
+    /// The probability that a write reaches another replica.
+    delivery: f64,
+    /// The two replicas that cannot reach each other.
+    cut: [usize; 2],
+    hints: Vec<Object>,
+    /// A touch that has read the replicas and is not applied yet, and its coordinator.
+    pending_touch: Option<(usize, Intent)>,
+    /// Covers all removed records.
+    removed: Clock,
+}
+
+impl Cluster {
+    fn new(seed: u64, flaw: Option<Flaw>) -> Self {
+        let mut rng = SmallRng::seed_from_u64(seed);
+        Self {
+            flaw,
+            now_ms: 10 * TTL_MAX_MS,
+            clock: HybridClock::resume(Counter::default()),
+            copies: Default::default(),
+            votes: [true; REPLICAS],
+            delivery: [0.0, 0.0, 0.5][rng.random_range(0..3)],
+            cut: [0, [0, 2][rng.random_range(0..2)]],
+            hints: Vec::new(),
+            pending_touch: None,
+            removed: Clock::new(),
+            rng,
+        }
+    }
+
+    /// Returns whether a removed version came back.
+    fn run(&mut self) -> bool {
+        self.put_everywhere();
+        self.write(0);
+        // Failures need long periods with one kind of event and none of the others.
+        let mut rates = [0.0; 5];
+        let has_one_toucher = self.rng.random_bool(0.7);
+        for step in 0..STEPS {
+            if step == 0 || self.rng.random_bool(0.2) {
+                let mut rate = |share, rate| if self.rng.random_bool(share) { rate } else { 0.0 };
+                rates = [
+                    rate(0.6, 0.8),
+                    rate(0.1, 0.5),
+                    rate(0.3, 0.8),
+                    rate(0.1, 0.5),
+                    rate(0.1, 0.5),
+                ];
+            }
+            let [touches, writes, repairs, hints, wipes] = rates.map(|it| self.rng.random_bool(it));
+            let [at, other] = [(); 2].map(|()| self.rng.random_range(0..REPLICAS));
+            if writes {
+                self.write(at);
+            }
+            if touches {
+                let at = if has_one_toucher { 2 } else { at };
+                let (read, ttl_ms) = (self.responders(at), self.random_ttl_ms(0.1));
+                self.start_touch(at, read, ttl_ms);
+            }
+            if self.rng.random_bool(0.7) {
+                self.finish_touch();
+            }
+            if repairs {
+                self.send(at, other);
+            }
+            if hints {
+                self.keep_or_deliver_hint(at);
+            }
+            if wipes {
+                self.wipe_or_recover(at);
+            }
+            for at in 0..REPLICAS {
+                let responders = self.responders(at);
+                self.forget(at, &responders);
+            }
+            if self.has_resurrection() {
+                return true;
+            }
+            self.now_ms += TICK_MS * self.rng.random_range(0..5);
+        }
+        false
+    }
+
+    fn has_resurrection(&self) -> bool {
+        let mut live = self.copies.iter().chain(&self.hints).flat_map(|it| it.live(self.now_ms));
+        live.any(|(dot, _)| self.removed.covers(dot))
+    }
+
+    fn random_ttl_ms(&mut self, short_share: f64) -> u64 {
+        if self.rng.random_bool(short_share) { TICK_MS } else { TTL_MAX_MS }
+    }
+
+    fn intent(&mut self, action: Action, ttl_ms: u64, merged: Object) -> Intent {
+        let record = Record {
+            value: Some(Value::Plain("v".into())),
+            request: RequestId(self.rng.random()),
+            checksum: 0,
+            rank: None,
+            ends_ms: Some(self.now_ms + ttl_ms),
+        };
+        let read = Some(Box::new(ReplicaRead { merged, coverage: ReadCoverage::Partial }));
+        Intent { action, uses_metadata: true, read, ..Intent::new(Some(Clock::new()), record) }
+    }
+
+    fn minter(&mut self) -> Minter<'_> {
+        let (now_ms, fresh_actor) = (self.now_ms, Actor(self.rng.random()));
+        Minter { incarnation: Incarnation(1), clock: &mut self.clock, now_ms, fresh_actor }
+    }
+
+    fn coordinate(&mut self, at: usize, intent: &Intent) {
+        let local = Some(self.copies[at].clone());
+        let Ok(done) = Object::coordinate(local, intent, self.minter()) else { return };
+        self.copies[at] = done.object;
+        for to in 0..REPLICAS {
+            if self.rng.random_bool(self.delivery) {
+                self.send(at, to);
+            }
+        }
+    }
+
+    fn reaches(&self, from: usize, to: usize) -> bool {
+        from == to || (self.cut != [from, to] && self.cut != [to, from])
+    }
+
+    fn send(&mut self, from: usize, to: usize) {
+        if self.reaches(from, to) {
+            self.copies[to].merge(&self.copies[from].clone());
+        }
+    }
+
+    fn write(&mut self, at: usize) {
+        let ttl_ms = self.random_ttl_ms(0.5);
+        match self.rng.random_range(0..5) {
+            0 => self.put(at, ttl_ms, None),
+            1 => self.delete(at),
+            _ => self.put(at, ttl_ms, Some(Scope::Everything)),
+        }
+    }
+
+    fn put(&mut self, at: usize, ttl_ms: u64, replaces: Option<Scope>) {
+        let context = replaces.map(|scope| self.copies[at].context(scope)).unwrap_or_default();
+        let intent = self.intent(Action::Write, ttl_ms, Object::default());
+        self.coordinate(at, &Intent { context: Some(context), ..intent });
+    }
+
+    fn put_everywhere(&mut self) {
+        self.put(0, TTL_MAX_MS, None);
+        self.copies = [(); REPLICAS].map(|()| self.copies[0].clone().with_mine(None));
+    }
+
+    /// Deletes the visible values, and leaves the expired ones.
+    fn delete(&mut self, at: usize) {
+        let context = Some(self.copies[at].context(Scope::VisibleAt(self.now_ms)));
+        let intent = self.intent(Action::Write, 0, Object::default());
+        let record = Record { value: None, ends_ms: None, ..intent.record.clone() };
+        self.coordinate(at, &Intent { context, record, ..intent });
+    }
+
+    /// The replicas that respond to `at`. A slow coordinator may be missing from its own read.
+    fn responders(&mut self, at: usize) -> Vec<usize> {
+        (0..REPLICAS).filter(|it| self.reaches(at, *it) && self.rng.random_bool(0.8)).collect()
+    }
+
+    fn start_touch(&mut self, at: usize, mut read: Vec<usize>, ttl_ms: u64) {
+        read.retain(|it| self.votes[*it]);
+        if 2 * read.len() <= REPLICAS && self.flaw != Some(Flaw::NoMajorityForTouch) {
+            return;
+        }
+        let mut merged = Object::default();
+        read.iter().for_each(|it| _ = merged.merge(&self.copies[*it]));
+        if self.flaw != Some(Flaw::NoDurableRead) {
+            read.iter().for_each(|it| _ = self.copies[*it].merge(&merged));
+        }
+        if merged.has_value(self.now_ms) || self.flaw == Some(Flaw::NoValueInRead) {
+            self.pending_touch = Some((at, self.intent(Action::Touch, ttl_ms, merged)));
+        }
+    }
+
+    fn finish_touch(&mut self) {
+        if let Some((at, intent)) = self.pending_touch.take() {
+            self.coordinate(at, &intent);
+        }
+    }
+
+    fn keep_or_deliver_hint(&mut self, at: usize) {
+        if self.hints.is_empty() || self.rng.random_bool(0.6) {
+            self.hints.push(self.copies[at].clone());
+        } else {
+            let hint = self.hints.swap_remove(self.rng.random_range(0..self.hints.len()));
+            self.copies[at].merge(&hint);
+        }
+    }
+
+    /// One replica at a time loses its data. It votes again once it has caught up with all others.
+    fn wipe_or_recover(&mut self, at: usize) {
+        if self.votes == [true; REPLICAS] {
+            (self.copies[at], self.votes[at]) = (Object::default(), false);
+            (self.hints, self.pending_touch) = (Vec::new(), None);
+        } else if !self.votes[at] && (0..REPLICAS).all(|from| self.reaches(from, at)) {
+            (0..REPLICAS).for_each(|from| self.send(from, at));
+            self.votes[at] = true;
+        }
+    }
+
+    fn report(&self, from: usize) -> Report {
+        let outline = Outline::of(&self.copies[from]);
+        let ends_ms = outline.ends_ms().unwrap_or(u64::MAX);
+        let horizon_ms = match self.flaw {
+            _ if outline.clock().is_empty() => 0,
+            Some(Flaw::NoTouchedUntil) if !outline.has_tombstone() => ends_ms,
+            Some(Flaw::NoTombstones) => ends_ms.max(outline.metadata().touched_until_ms()),
+            _ => outline.horizon_ms(),
+        };
+        Report { horizon_ms, votes: self.votes[from] || self.flaw == Some(Flaw::NoVotes) }
+    }
+
+    fn forget(&mut self, at: usize, responders: &[usize]) {
+        if self.copies[at].clock().is_empty() || self.copies[at].has_value(self.now_ms) {
+            return;
+        }
+        let others = responders.iter().copied().filter(|from| *from != at);
+        let mut reports: Vec<Report> = others.chain([at]).map(|from| self.report(from)).collect();
+        let nothing = Report { horizon_ms: 0, votes: true };
+        match (self.flaw, reports.len()) {
+            (Some(Flaw::NoMajorityOfReports), 1) | (Some(Flaw::NoLongerWait), 2) => {
+                reports.push(nothing);
+            }
+            _ => {}
+        }
+        if may_forget(&reports, REPLICAS, TTL_MAX_MS, self.now_ms) {
+            self.removed.join(std::mem::take(&mut self.copies[at]).clock());
+        }
+    }
+}
+
+#[test]
+fn no_version_outlives_a_removed_record_that_covered_it() {
+    let mut runs_with_removals = 0;
+    for seed in 0..SEEDS {
+        let mut cluster = Cluster::new(seed, None);
+        assert!(!cluster.run(), "seed {seed}");
+        runs_with_removals += u64::from(!cluster.removed.is_empty());
+    }
+    assert!(runs_with_removals > SEEDS / 2, "{runs_with_removals}");
+}
+
+/// The steps of a history that tries to exploit `flaw`, at one tick. All replicas start with a value that
+/// expires at tick 8. Replica 2 extends it, and replica 0 removes its record as early as it may.
+fn exploit(flaw: Flaw, cluster: &mut Cluster, tick: u64) {
+    use Flaw::*;
+    let touch_reads: &[usize] = match (flaw, tick) {
+        (NoMajorityOfReports | NoDurableRead, _) => &[1, 2],
+        (NoLongerWait, 7) | (NoTouchedUntil | NoVotes, ..20) => &[1, 2],
+        (NoMajorityForTouch, _) => &[2],
+        (NoValueInRead, _) => &[0, 1],
+        _ => &[],
+    };
+    cluster.start_touch(2, touch_reads.to_vec(), TTL_MAX_MS);
+    cluster.finish_touch();
+    match (flaw, tick) {
+        (NoTombstones, 24) => {
+            cluster.put(0, TTL_MAX_MS, None);
+            cluster.send(0, 2);
+            cluster.delete(0);
+        }
+        (NoTombstones | NoValueInRead, _) => {}
+        (_, 0) => cluster.put(0, TICK_MS, Some(Scope::Everything)),
+        (NoLongerWait, 8) | (NoTouchedUntil, 20) => cluster.send(0, 1),
+        (NoVotes, 20) => cluster.wipe_or_recover(1),
+        _ => {}
+    }
+    cluster.forget(0, if flaw == NoMajorityOfReports { &[] } else { &[1] });
+}
+
+#[test]
+fn every_condition_is_needed() {
+    for flaw in [
+        Flaw::NoMajorityOfReports,
+        Flaw::NoLongerWait,
+        Flaw::NoTouchedUntil,
+        Flaw::NoTombstones,
+        Flaw::NoVotes,
+        Flaw::NoMajorityForTouch,
+        Flaw::NoDurableRead,
+        Flaw::NoValueInRead,
+    ] {
+        let resurrects = |omitted| {
+            let mut cluster = Cluster { delivery: 0.0, cut: [0, 0], ..Cluster::new(0, omitted) };
+            cluster.put_everywhere();
+            (0..40).any(|tick| {
+                exploit(flaw, &mut cluster, tick);
+                cluster.now_ms += TICK_MS;
+                cluster.has_resurrection()
+            })
+        };
+        assert_eq!((resurrects(Some(flaw)), resurrects(None)), (true, false), "{flaw:?}");
+    }
+}
+
+#[test]
+fn a_counter_with_a_reset_is_left_to_agreement() {
+    let mut cluster = Cluster::new(0, None);
+    let add = |cluster: &mut Cluster| {
+        let intent = cluster.intent(Action::Add(1), TTL_MAX_MS, Object::default());
+        let local = Some(cluster.copies[0].clone());
+        let done = Additions::default().coordinate(local, (&intent, 1), |_| 0, cluster.minter());
+        cluster.copies[0] = done.unwrap().object;
+        intent.record.ends_ms
+    };
+    assert_eq!(add(&mut cluster), Some(cluster.report(0).horizon_ms));
+    cluster.put(0, TICK_MS, Some(Scope::Everything));
+    assert_eq!(cluster.report(0).horizon_ms, u64::MAX);
+}

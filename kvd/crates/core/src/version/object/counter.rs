@@ -1,0 +1,209 @@
+//! A PN-counter with observed reset and an expiry window.
+//!
+//! Each actor owns one shard and is the only writer of its running total, as in Cassandra 2.1. A reset
+//! does not remove a shard, because a concurrent increment would then restore the whole total (the
+//! anomaly of Riak's embedded counters). It records the position that the client observed, and only the
+//! increments after that position count. Every field merges by maximum, so the merge is a lattice join
+//! and never depends on the time.
+//!
+//! Expiry is derived when the counter is read. `opened_ms` is the start of the newest window. A shard
+//! whose window ended by then no longer counts. All other windows overlap at that instant, so they form
+//! one counter, which expires when the last of them ends.
+
+use crate::id::RequestId;
+use crate::version::hlc::Counter;
+use crate::version::vector::{Actor, Dot};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The state of a counter.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub(super) struct PnCounter {
+    /// When the newest window was opened, in Unix milliseconds.
+    pub(super) opened_ms: u64,
+    pub(super) shards: BTreeMap<Actor, Shard>,
+    /// Numeric siblings that count toward the sum. They stay siblings, so that a write that saw one as an
+    /// ordinary value still replaces it.
+    pub(super) adopted: BTreeSet<Dot>,
+    /// The retirement stage at which shards were last folded.
+    pub(super) folded_stage: u32,
+    /// The version of the newest adopted sibling that was folded.
+    pub(super) folded_siblings: Counter,
+}
+
+/// A point in one shard's history.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
+pub struct Position {
+    /// The counter of the add's dot.
+    pub version: Counter,
+    /// The sum of the shard's increments up to that add.
+    pub total: i128,
+}
+
+/// An expiry window.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
+pub(super) struct Window {
+    pub(super) ends_ms: u64,
+    /// Identifies the window, so that a touch also applies to shards that joined it concurrently.
+    pub(super) opened_ms: u64,
+}
+
+/// The increments of a shard after `from`, and the window that they belong to.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
+pub(super) struct Span {
+    pub(super) from: Position,
+    pub(super) window: Window,
+}
+
+/// What a shard's owner wrote last.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
+pub(super) struct Head {
+    pub(super) latest: Position,
+    pub(super) span: Span,
+    pub(super) request: RequestId,
+}
+
+/// The last touch of a shard. It keeps its own span, because an owner that missed the touch starts a new
+/// one when it sees the old expiry pass.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) struct ShardTouch {
+    pub(super) stamp: u64,
+    pub(super) span: Span,
+    /// The shard's version at the time. A reset of that version cancels the span.
+    pub(super) version: Counter,
+}
+
+/// One actor's share of a counter.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub(super) struct Shard {
+    pub(super) head: Head,
+    /// Increments up to this position were deleted or overwritten.
+    pub(super) reset: Position,
+    pub(super) touch: Option<ShardTouch>,
+}
+
+/// The increments of one shard that belong to the current window.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct ShardPart {
+    pub(super) actor: Actor,
+    pub(super) latest: Position,
+    pub(super) span: Span,
+}
+
+impl ShardPart {
+    pub(super) fn dot(&self) -> Dot {
+        Dot { actor: self.actor, counter: self.latest.version }
+    }
+
+    pub(super) fn amount(&self) -> i128 {
+        self.latest.total.wrapping_sub(self.span.from.total)
+    }
+}
+
+impl Shard {
+    /// The newest version that the shard mentions.
+    pub(super) fn version(&self) -> Counter {
+        self.head.latest.version.max(self.reset.version)
+    }
+}
+
+impl PnCounter {
+    pub(super) fn merge(&mut self, other: &Self) {
+        self.opened_ms = self.opened_ms.max(other.opened_ms);
+        self.folded_stage = self.folded_stage.max(other.folded_stage);
+        self.folded_siblings = self.folded_siblings.max(other.folded_siblings);
+        self.adopted.extend(&other.adopted);
+        for (actor, theirs) in &other.shards {
+            let ours = self.shards.entry(*actor).or_default();
+            ours.head = ours.head.max(theirs.head);
+            ours.reset = ours.reset.max(theirs.reset);
+            ours.touch = ours.touch.max(theirs.touch);
+        }
+    }
+
+    /// The shards that count toward the current window, whether or not it has expired.
+    pub(super) fn parts(&self) -> Vec<ShardPart> {
+        let touches = self.touches_by_window();
+        let part = |(&actor, shard): (&Actor, &Shard)| {
+            let touched = shard.touch.filter(|touch| touch.version > shard.reset.version);
+            let spans = [Some(shard.head.span), touched.map(|touch| touch.span)];
+            let spans = spans.into_iter().flatten().map(|span| {
+                let touch = touches.get(&span.window.opened_ms);
+                Span { window: touch.map_or(span.window, |(_, window)| *window), ..span }
+            });
+            let span = spans
+                .filter(|span| span.window.ends_ms > self.opened_ms)
+                .reduce(|a, b| Span { from: a.from.min(b.from), window: a.window.max(b.window) })?;
+            let (latest, from) = (shard.head.latest, span.from.max(shard.reset));
+            let span = Span { from, ..span };
+            (latest.version > from.version).then_some(ShardPart { actor, latest, span })
+        };
+        self.shards.iter().filter_map(part).collect()
+    }
+
+    /// The shards that have increments that no reset covers, in any window.
+    pub(super) fn unreset_shards(&self) -> impl Iterator<Item = ShardPart> {
+        let shards = self.shards.iter().filter(|(_, it)| it.head.latest.version > it.reset.version);
+        shards.map(|(&actor, it)| ShardPart { actor, latest: it.head.latest, span: it.head.span })
+    }
+
+    /// The last touch of each window, with its stamp.
+    fn touches_by_window(&self) -> BTreeMap<u64, (u64, Window)> {
+        let mut touches = BTreeMap::new();
+        for ShardTouch { stamp, span, .. } in self.shards.values().filter_map(|shard| shard.touch) {
+            let touch = (stamp, span.window);
+            let last = touches.entry(span.window.opened_ms).or_insert(touch);
+            *last = touch.max(*last);
+        }
+        touches
+    }
+
+    /// Starts a window. The shards of all windows that have ended by now stop counting.
+    pub(super) fn open(&mut self, now_ms: u64) {
+        self.opened_ms = now_ms.max(self.opened_ms.saturating_add(1));
+    }
+
+    /// Moves an expiry past the start of the newest window, which a faster clock may have opened.
+    pub(super) fn after_opening(&self, ends_ms: u64) -> u64 {
+        ends_ms.max(self.opened_ms.saturating_add(1))
+    }
+
+    /// Adds to the shard of `dot.actor`, which must be the caller's own actor.
+    pub(super) fn add(&mut self, dot: Dot, by: i64, request: RequestId, window: Window) {
+        let part = self.parts().into_iter().find(|part| part.actor == dot.actor);
+        let head = &mut self.shards.entry(dot.actor).or_default().head;
+        let from = part.map_or(head.latest, |part| part.span.from);
+        let total = head.latest.total.wrapping_add(by.into());
+        let latest = Position { version: dot.counter, total };
+        *head = Head { latest, span: Span { from, window }, request };
+    }
+
+    /// Discards the increments of a shard up to `position`.
+    pub(super) fn reset(&mut self, actor: Actor, position: Position) {
+        let shard = self.shards.entry(actor).or_default();
+        shard.reset = shard.reset.max(position);
+    }
+
+    /// The highest stamp of any touch.
+    pub(super) fn last_stamp(&self) -> Option<u64> {
+        self.shards.values().filter_map(|shard| Some(shard.touch?.stamp)).max()
+    }
+
+    /// Gives these parts a new expiry.
+    pub(super) fn touch(&mut self, parts: &[ShardPart], stamp: u64, ends_ms: u64) {
+        // The records overwritten below may be the only evidence that an earlier window was shortened.
+        let earlier = self.touches_by_window();
+        for Shard { head, touch, .. } in self.shards.values_mut() {
+            if let Some(&(stamp, window)) = earlier.get(&head.span.window.opened_ms)
+                && touch.is_none_or(|own| own.stamp < stamp)
+            {
+                let span = Span { window, ..head.span };
+                *touch = Some(ShardTouch { stamp, span, version: head.latest.version });
+            }
+        }
+        for part in parts {
+            let span = Span { window: Window { ends_ms, ..part.span.window }, ..part.span };
+            let touch = ShardTouch { stamp, span, version: part.latest.version };
+            self.shards.entry(part.actor).or_default().touch = Some(touch);
+        }
+    }
+}

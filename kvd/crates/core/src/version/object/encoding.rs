@@ -1,0 +1,409 @@
+//! The bytes of an object, as they are stored and sent. All integers are big-endian.
+//! ```text
+//! version u8 = 1 to 5
+//! n u32, then n × (actor u64, counter u64)     clock: seen up to, actors ascending
+//! n u32, then n × (actor u64, counter u64)     clock: single dots, ascending
+//! n u32, then n × sibling, dots ascending:
+//!   actor u64, counter u64, request u128, checksum u32,
+//!   codec u8 (0 none, 1 lz4, 2 zstd)           not in version 1
+//!   terms u8 (2 it has a rank, 4 it ends), rank u64, ends u64 (Unix ms), each if so
+//!                                              from version 3
+//!   length u32 (u32::MAX: tombstone),
+//!   length of what the client sent u32         only with a codec
+//!   value
+//! length u32, request history                  only in version 4
+//! metadata                                     only in version 5; see `metadata/encoding.rs`
+//! ```
+//! An object is written in the lowest version that can represent it, so equal objects have equal bytes and
+//! older nodes can read whatever uses no newer feature. Version 2 adds compressed values, version 3 ranks
+//! and expiry times, version 4 the request history of a linearizable register, and version 5 metadata.
+
+use super::{Metadata, Object, Rank, Record};
+use crate::id::RequestId;
+use crate::small_map::{SmallMap, SmallSet};
+use crate::value::{Codec, Value};
+use crate::version::hlc::Counter;
+use crate::version::vector::{Actor, Clock, Dot};
+use bytes::{Buf, BufMut, Bytes, TryGetError};
+
+/// The newest version, which adds metadata.
+const VERSION: u8 = 5;
+/// The version with a request history.
+const VERSION_HISTORY: u8 = 4;
+/// The version with ranks and expiry times.
+const VERSION_TERMS: u8 = 3;
+/// The one with compressed values.
+const VERSION_COMPRESSED: u8 = 2;
+/// The version without.
+const VERSION_PLAIN: u8 = 1;
+pub(super) const DOT_BYTES: usize = 16;
+pub(super) const SIBLING_BYTES: usize = DOT_BYTES + 16 + 4 + 4;
+const IS_RANKED: u8 = 2;
+const ENDS: u8 = 4;
+const TOMBSTONE: u32 = u32::MAX;
+
+/// Bytes that are not an object.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum DecodeError {
+    /// They end too early.
+    #[error("cut short")]
+    Short,
+    /// A newer kvd wrote them, or nobody did.
+    #[error("version {0} is unknown, this kvd reads versions {VERSION_PLAIN} to {VERSION}")]
+    UnknownVersion(u8),
+    /// They go on after the end.
+    #[error("{0} bytes too many")]
+    Trailing(usize),
+    /// They break a rule every object keeps.
+    #[error("{0}")]
+    Malformed(&'static str),
+}
+
+impl From<TryGetError> for DecodeError {
+    fn from(_: TryGetError) -> Self {
+        Self::Short
+    }
+}
+
+impl Object {
+    /// Length of [`Object::encode`], bytes.
+    pub fn encoded_len(&self) -> usize {
+        let value = |value: &Value| match value {
+            Value::Plain(bytes) => bytes.len(),
+            Value::Compressed { bytes, .. } => 4 + bytes.len(),
+        };
+        let version = self.version();
+        let terms = |record: &Record| match version {
+            VERSION_PLAIN => 0,
+            VERSION_COMPRESSED => 1,
+            _ => 2 + 8 * (record.rank.iter().count() + record.ends_ms.iter().count()),
+        };
+        let terms: usize = self.siblings.values().map(terms).sum();
+        let history = if version == VERSION_HISTORY { 4 + self.history.len() } else { 0 };
+        let metadata = self.metadata.encode().len();
+        self.bare_len() + terms + history + metadata + self.values().map(value).sum::<usize>()
+    }
+
+    /// The same had no value been compressed: what it takes to show them, bytes.
+    pub fn shown_len(&self) -> usize {
+        self.bare_len() + self.values().map(Value::length).sum::<usize>()
+    }
+
+    /// The same without its values.
+    fn bare_len(&self) -> usize {
+        let dots = self.clock.upto().len() + self.clock.dots().len();
+        1 + 3 * 4 + dots * DOT_BYTES + self.siblings.len() * SIBLING_BYTES
+    }
+
+    fn values(&self) -> impl Iterator<Item = &Value> {
+        self.siblings.values().filter_map(|record| record.value.as_ref())
+    }
+
+    /// The oldest version that can say it.
+    fn version(&self) -> u8 {
+        match () {
+            () if !self.metadata.is_empty() => VERSION,
+            () if !self.history.is_empty() => VERSION_HISTORY,
+            () if self.siblings.values().any(Record::has_terms) => VERSION_TERMS,
+            () if self.values().any(|value| value.codec().is_some()) => VERSION_COMPRESSED,
+            () => VERSION_PLAIN,
+        }
+    }
+
+    /// The bytes that are stored and sent. Canonical: equal objects, equal bytes. Without `mine`.
+    pub fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::with_capacity(self.encoded_len());
+        self.encode_into(&mut out);
+        out
+    }
+
+    /// Appends [`Object::encode`] to `out`.
+    pub fn encode_into(&self, out: &mut Vec<u8>) {
+        let version = self.version();
+        out.put_u8(version);
+        put_clock(out, &self.clock);
+        out.put_u32(self.siblings.len() as u32);
+        for (dot, record) in &self.siblings {
+            put_dot(out, *dot);
+            out.put_u128(record.request.0);
+            out.put_u32(record.checksum);
+            put_value(out, record, version);
+        }
+        if version == VERSION_HISTORY {
+            out.put_u32(self.history.len() as u32);
+            out.put_slice(&self.history);
+        }
+        out.put_slice(&self.metadata.encode());
+    }
+
+    /// Reads what [`Object::encode`] wrote. Values share the memory of `bytes`.
+    pub fn decode(mut bytes: Bytes) -> Result<Self, DecodeError> {
+        let version = match bytes.try_get_u8().map_err(|_| DecodeError::Short)? {
+            version @ VERSION_PLAIN..=VERSION => version,
+            other => return Err(DecodeError::UnknownVersion(other)),
+        };
+        let clock = get_clock(&mut bytes)?;
+        let count = get_count(&mut bytes, SIBLING_BYTES)?;
+        let mut siblings = SmallMap::new();
+        for _ in 0..count {
+            let (dot, record) = get_sibling(&mut bytes, version)?;
+            if siblings.last_key_value().is_some_and(|(last, _)| dot <= *last) {
+                return Err(DecodeError::Malformed("siblings out of order"));
+            }
+            if !clock.covers(dot) {
+                return Err(DecodeError::Malformed("a sibling its own clock has not seen"));
+            }
+            siblings.insert(dot, record);
+        }
+        let is_ranked = siblings.values().any(|record: &Record| record.rank.is_some());
+        if is_ranked && siblings.len() != 1 {
+            return Err(DecodeError::Malformed("more than the newest write"));
+        }
+        let mut history = Bytes::new();
+        if version == VERSION_HISTORY {
+            if !is_ranked {
+                return Err(DecodeError::Malformed("a request history outside a register"));
+            }
+            let length = get_count(&mut bytes, 1)?;
+            history = bytes.split_to(length);
+        }
+        let metadata = match version {
+            VERSION => Metadata::decode(&mut bytes)?,
+            _ => Metadata::default(),
+        };
+        let object = Self { clock, siblings, history, metadata, mine: None, is_partial: false };
+        match bytes.len() {
+            0 if object.version() != version => {
+                Err(DecodeError::Malformed("a version newer than it needs"))
+            }
+            0 => Ok(object),
+            more => Err(DecodeError::Trailing(more)),
+        }
+    }
+}
+
+pub(super) fn put_dot(out: &mut Vec<u8>, dot: Dot) {
+    out.put_u64(dot.actor.0);
+    out.put_u64(dot.counter.0);
+}
+
+/// Appends a clock: also the body of a client's context.
+pub(crate) fn put_clock(out: &mut Vec<u8>, clock: &Clock) {
+    out.put_u32(clock.upto().len() as u32);
+    for (&actor, &counter) in clock.upto() {
+        put_dot(out, Dot { actor, counter });
+    }
+    out.put_u32(clock.dots().len() as u32);
+    clock.dots().iter().for_each(|dot| put_dot(out, *dot));
+}
+
+/// Takes what [`put_clock`] wrote.
+pub(crate) fn get_clock(bytes: &mut Bytes) -> Result<Clock, DecodeError> {
+    let mut upto = SmallMap::new();
+    for _ in 0..get_count(bytes, DOT_BYTES)? {
+        let Dot { actor, counter } = get_dot(bytes)?;
+        if upto.last_key_value().is_some_and(|(last, _)| actor <= *last) {
+            return Err(DecodeError::Malformed("actors out of order"));
+        }
+        upto.insert(actor, counter);
+    }
+    let mut dots = SmallSet::new();
+    for _ in 0..get_count(bytes, DOT_BYTES)? {
+        let dot = get_dot(bytes)?;
+        if dots.last().is_some_and(|last| dot <= *last) {
+            return Err(DecodeError::Malformed("dots out of order"));
+        }
+        dots.insert(dot);
+    }
+    let known = dots.len();
+    let clock = Clock::from_parts(upto, dots);
+    if clock.dots().len() != known {
+        return Err(DecodeError::Malformed("a dot that is covered already"));
+    }
+    Ok(clock)
+}
+
+pub(super) fn get_dot(bytes: &mut Bytes) -> Result<Dot, DecodeError> {
+    let actor = Actor(bytes.try_get_u64().map_err(|_| DecodeError::Short)?);
+    let counter = Counter(bytes.try_get_u64().map_err(|_| DecodeError::Short)?);
+    Ok(Dot { actor, counter })
+}
+
+fn get_sibling(bytes: &mut Bytes, version: u8) -> Result<(Dot, Record), DecodeError> {
+    let dot = get_dot(bytes)?;
+    let request = RequestId(bytes.try_get_u128().map_err(|_| DecodeError::Short)?);
+    let checksum = bytes.try_get_u32().map_err(|_| DecodeError::Short)?;
+    let codec = get_codec(bytes, version)?;
+    let (rank, ends_ms, is_more) = match version {
+        VERSION_TERMS.. => get_terms(bytes)?,
+        _ => (None, None, false),
+    };
+    if is_more {
+        return Err(DecodeError::Malformed("terms that mean nothing"));
+    }
+    let value = get_value(bytes, codec)?;
+    Ok((dot, Record { value, request, checksum, rank, ends_ms }))
+}
+
+impl Record {
+    fn has_terms(&self) -> bool {
+        self.rank.is_some() || self.ends_ms.is_some()
+    }
+}
+
+/// Appends a byte that says which terms there are, with `flag` as its lowest bit, and the terms.
+pub(super) fn put_terms(out: &mut Vec<u8>, terms: (Option<Rank>, Option<u64>), flag: bool) {
+    let (rank, ends_ms) = terms;
+    let is_ranked = if rank.is_some() { IS_RANKED } else { 0 };
+    let ends = if ends_ms.is_some() { ENDS } else { 0 };
+    out.put_u8(ends | is_ranked | u8::from(flag));
+    rank.into_iter().for_each(|rank| out.put_u64(rank.0));
+    ends_ms.into_iter().for_each(|ends_ms| out.put_u64(ends_ms));
+}
+
+/// Takes what [`put_terms`] wrote.
+pub(super) fn get_terms(
+    bytes: &mut Bytes,
+) -> Result<(Option<Rank>, Option<u64>, bool), DecodeError> {
+    let flags = bytes.try_get_u8().map_err(|_| DecodeError::Short)?;
+    if flags > IS_RANKED | ENDS | 1 {
+        return Err(DecodeError::Malformed("terms that mean nothing"));
+    }
+    let mut term = |flag| match flags & flag {
+        0 => Ok(None),
+        _ => bytes.try_get_u64().map(Some).map_err(|_| DecodeError::Short),
+    };
+    Ok((term(IS_RANKED)?.map(Rank), term(ENDS)?, flags & 1 == 1))
+}
+
+fn put_value(out: &mut Vec<u8>, record: &Record, version: u8) {
+    let value = record.value.as_ref();
+    if version > VERSION_PLAIN {
+        out.put_u8(Codec::to_byte(value.and_then(Value::codec)));
+    }
+    if version >= VERSION_TERMS {
+        put_terms(out, (record.rank, record.ends_ms), false);
+    }
+    let Some(value) = value else { return out.put_u32(TOMBSTONE) };
+    out.put_u32(value.stored().len() as u32);
+    if let Value::Compressed { length, .. } = value {
+        out.put_u32(*length);
+    }
+    out.put_slice(value.stored());
+}
+
+fn get_codec(bytes: &mut Bytes, version: u8) -> Result<Option<Codec>, DecodeError> {
+    if version == VERSION_PLAIN {
+        return Ok(None);
+    }
+    let byte = bytes.try_get_u8().map_err(|_| DecodeError::Short)?;
+    Codec::from_byte(byte).map_err(|_| DecodeError::Malformed("an unknown codec"))
+}
+
+fn get_value(bytes: &mut Bytes, codec: Option<Codec>) -> Result<Option<Value>, DecodeError> {
+    let stored = bytes.try_get_u32().map_err(|_| DecodeError::Short)?;
+    if stored == TOMBSTONE {
+        let rule = DecodeError::Malformed("a compressed tombstone");
+        return if codec.is_none() { Ok(None) } else { Err(rule) };
+    }
+    let length = match codec {
+        None => stored,
+        Some(_) => bytes.try_get_u32().map_err(|_| DecodeError::Short)?,
+    };
+    // As much memory is reserved when the value is restored.
+    if codec.is_some() && length > proto_base::VALUE_BYTES_MAX {
+        return Err(DecodeError::Malformed("a compressed value longer than any may be"));
+    }
+    if codec.is_some() && stored >= length {
+        return Err(DecodeError::Malformed("a compressed value that is no shorter"));
+    }
+    if bytes.len() < stored as usize {
+        return Err(DecodeError::Short);
+    }
+    let bytes = bytes.split_to(stored as usize);
+    Ok(Some(match codec {
+        None => Value::Plain(bytes),
+        Some(codec) => Value::Compressed { codec, bytes, length },
+    }))
+}
+
+/// A count of items of at least `item` bytes each; refused early if they cannot all be there, so
+/// that a damaged count reserves nothing.
+pub(super) fn get_count(bytes: &mut Bytes, item: usize) -> Result<usize, DecodeError> {
+    let count = bytes.try_get_u32().map_err(|_| DecodeError::Short)? as usize;
+    match count.checked_mul(item) {
+        Some(least) if least <= bytes.len() => Ok(count),
+        _ => Err(DecodeError::Short),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::version::object::tests::{Replica, related_objects};
+    use proptest::prelude::*;
+
+    /// One compressed sibling, and where its codec, stored length and length are in its encoding.
+    fn compressed() -> (Vec<u8>, usize) {
+        let mut n1 = Replica::default();
+        n1.put(None, "value", 1);
+        let bytes = n1.copy().encode();
+        let codec = bytes.len() - "value".len() - 4 - 4 - 1;
+        assert_eq!(bytes[codec..], *b"\x01\x00\x00\x00\x05\x00\x00\x00\x64value");
+        (bytes, codec)
+    }
+
+    #[test]
+    fn a_compressed_value_that_no_coordinator_made_is_refused() {
+        let refused = |change: &dyn Fn(&mut [u8])| {
+            let (mut bytes, codec) = compressed();
+            change(&mut bytes[codec..]);
+            match Object::decode(bytes.into()) {
+                Err(DecodeError::Malformed(why)) => why,
+                other => panic!("{other:?}"),
+            }
+        };
+        assert_eq!(refused(&|value| value[0] = 3), "an unknown codec");
+        assert_eq!(refused(&|value| value[1..5].fill(0xff)), "a compressed tombstone");
+        assert_eq!(refused(&|value| value[8] = 5), "a compressed value that is no shorter");
+        let bomb = refused(&|value| value[5..9].fill(0xff));
+        assert_eq!(bomb, "a compressed value longer than any may be");
+        let (mut bytes, codec) = compressed();
+        bytes[codec] = 0;
+        bytes.drain(codec + 5..codec + 9);
+        let needless = DecodeError::Malformed("a version newer than it needs");
+        assert_eq!(Object::decode(bytes.into()), Err(needless));
+    }
+
+    proptest! {
+        #[test]
+        fn what_is_encoded_decodes_to_the_same((a, _, _) in related_objects()) {
+            let bytes = a.encode();
+            prop_assert_eq!(bytes.len(), a.encoded_len());
+            prop_assert_eq!(Object::decode(bytes.into()), Ok(a));
+        }
+
+        #[test]
+        fn random_bytes_are_an_error_and_never_a_panic(
+            version in VERSION_PLAIN..=VERSION, noise in prop::collection::vec(any::<u8>(), 0..200)
+        ) {
+            // With a version that is known it is the rest that is refused.
+            let versioned = [&[version][..], &noise].concat();
+            prop_assert!(Object::decode(versioned.into()).is_err());
+            prop_assert!(Object::decode(noise.into()).is_err());
+        }
+
+        #[test]
+        fn damaged_bytes_are_an_error_or_another_object(
+            (a, _, _) in related_objects(), at in any::<prop::sample::Index>(), bit in 0u8..8
+        ) {
+            let mut bytes = a.encode();
+            let at = at.index(bytes.len());
+            bytes[at] ^= 1 << bit;
+            if let Ok(object) = Object::decode(bytes.clone().into()) {
+                prop_assert_ne!(&object, &a);
+                prop_assert_eq!(object.encode(), bytes, "a second form of one object");
+            }
+        }
+    }
+}

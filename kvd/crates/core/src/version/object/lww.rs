@@ -1,0 +1,256 @@
+//! Objects of keyspaces in which the newest write wins: one write each, the one of the highest rank.
+//!
+//! Every write has a rank, and of two the greater stays, whoever hears of them in whatever order. So
+//! that an acknowledged write is outranked by none that was acknowledged before it began, however wrong
+//! clocks are, its rank is the time where it was asked for, and once more above whatever W replicas turn
+//! out to hold. Once is enough: any write that had W acknowledgements before is on one of those.
+
+use super::{Coordinated, Object, Record};
+use crate::version::hlc::Counter;
+use crate::version::vector::{Clock, Dot};
+
+/// How new a write is.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Rank(pub u64);
+
+impl Rank {
+    /// Of a write that is asked for now, and has to be newer than one of this rank.
+    pub fn now(now_ms: u64, above: Option<Self>) -> Self {
+        let next = above.map_or(0, |above| above.0.saturating_add(1));
+        Self(Counter::at_ms(now_ms).0.max(next))
+    }
+}
+
+impl Object {
+    /// The one write it holds, if the newest wins here.
+    pub fn newest(&self) -> Option<(Rank, Dot)> {
+        let (dot, record) = self.siblings.first_key_value()?;
+        Some((record.rank?, *dot))
+    }
+
+    /// Takes in the newer of two; says whether that is the other. `None`: neither is of such a keyspace.
+    pub(super) fn take_newer(&mut self, other: &Self) -> Option<bool> {
+        let (ours, theirs) = (self.newest(), other.newest());
+        ours.or(theirs)?;
+        let is_news = theirs > ours;
+        if is_news {
+            (self.clock, self.siblings) = (other.clock.clone(), other.siblings.clone());
+            self.history = other.history.clone();
+        }
+        Some(is_news)
+    }
+
+    /// Applies a write of this rank to this copy, unless that holds a newer one. `dot` is its name.
+    pub(super) fn outrank(mut self, record: &Record, rank: Rank, dot: Dot) -> Self {
+        if self.newest() < Some((rank, dot)) {
+            self.clock = Clock::of_dots([dot]);
+            self.siblings = [(dot, Record { rank: Some(rank), ..record.clone() })].into();
+        }
+        self
+    }
+}
+
+impl Coordinated {
+    /// The rank of a newer write that the coordinator holds.
+    pub fn outranked_by(&self) -> Option<Rank> {
+        self.object.newest().filter(|(_, dot)| *dot != self.dot).map(|(rank, _)| rank)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::id::{Incarnation, RequestId};
+    use crate::value::Value;
+    use crate::version::hlc::HybridClock;
+    use crate::version::object::{Intent, Minter};
+    use crate::version::vector::Actor;
+    use proptest::prelude::*;
+    use std::collections::BTreeSet;
+
+    /// How far each node's clock is ahead, milliseconds: so little that they read the same at times, or much.
+    const AHEAD_MS: [[u64; 3]; 2] = [[0, 1, 2], [0, 30, 1_000_000]];
+    const W: usize = 2;
+
+    fn record(request: u128, rank: u64) -> Record {
+        let (value, rank) = (Some(Value::Plain("v".into())), Some(Rank(rank)));
+        Record { value, request: RequestId(request), checksum: 0, rank, ends_ms: None }
+    }
+
+    /// A put, which began and was answered at these steps.
+    struct Put {
+        coordinator: usize,
+        rank: Rank,
+        round: usize,
+        acked: BTreeSet<usize>,
+        outranked_by: Option<Rank>,
+        began: usize,
+        answered: Option<usize>,
+    }
+
+    /// On its way to a replica.
+    struct Message {
+        object: Object,
+        to: usize,
+        put: usize,
+        round: usize,
+    }
+
+    struct Cluster {
+        copies: [Object; 3],
+        clocks: [HybridClock; 3],
+        puts: Vec<Put>,
+        under_way: Vec<Message>,
+        step: usize,
+        ahead_ms: [u64; 3],
+    }
+
+    impl Cluster {
+        fn new(ahead_ms: [u64; 3]) -> Self {
+            let clocks = [(); 3].map(|()| HybridClock::resume(Counter::default()));
+            let (copies, puts, under_way) = (Default::default(), Vec::new(), Vec::new());
+            Self { copies, clocks, puts, under_way, step: 0, ahead_ms }
+        }
+
+        fn rank(&self, asked: usize, above: Option<Rank>) -> Rank {
+            Rank::now(self.step as u64 + self.ahead_ms[asked], above)
+        }
+
+        fn begin(&mut self, asked: usize, coordinator: usize) {
+            let (rank, acked) = (self.rank(asked, None), BTreeSet::new());
+            let (outranked_by, answered, began) = (None, None, self.step);
+            let put = Put { coordinator, rank, round: 1, acked, outranked_by, began, answered };
+            self.puts.push(put);
+            self.coordinate(self.puts.len() - 1);
+        }
+
+        fn coordinate(&mut self, put: usize) {
+            let Put { coordinator: at, rank, round, .. } = self.puts[put];
+            let intent = Intent::new(None, record(put as u128, rank.0));
+            let minter = Minter {
+                incarnation: Incarnation(1),
+                clock: &mut self.clocks[at],
+                now_ms: self.step as u64 + self.ahead_ms[at],
+                fresh_actor: Actor(at as u64),
+            };
+            let done = Object::coordinate(Some(self.copies[at].clone()), &intent, minter).unwrap();
+            let outranked_by = done.outranked_by();
+            self.copies[at] = done.object.clone();
+            let others = (0..3).filter(|to| *to != at);
+            let sent = |to| Message { object: done.object.clone(), to, put, round };
+            self.under_way.extend(others.map(sent));
+            self.ack(put, round, at, outranked_by);
+        }
+
+        fn deliver(&mut self, which: usize) {
+            let Message { object, to, put, round } = self.under_way.remove(which);
+            self.copies[to].merge(&object);
+            let (there, sent) = (self.copies[to].newest().unwrap(), object.newest().unwrap());
+            let newer = Some(there).filter(|there| *there > sent);
+            self.ack(put, round, to, newer.map(|(rank, _)| rank));
+        }
+
+        fn ack(&mut self, at: usize, round: usize, from: usize, outranked_by: Option<Rank>) {
+            let put = &mut self.puts[at];
+            if put.answered.is_some() || put.round != round {
+                return;
+            }
+            put.acked.insert(from);
+            put.outranked_by = put.outranked_by.max(outranked_by);
+            if put.acked.len() < W {
+                return;
+            }
+            match put.outranked_by {
+                Some(by) if round == 1 => {
+                    let asked = put.coordinator;
+                    let rank = self.rank(asked, Some(by));
+                    let put = &mut self.puts[at];
+                    (put.rank, put.round, put.acked) = (rank, 2, BTreeSet::new());
+                    self.coordinate(at);
+                }
+                _ => put.answered = Some(self.step),
+            }
+        }
+
+        /// What any two replicas show has no answered put after it.
+        fn check(&self) {
+            for (a, b) in [(0, 1), (0, 2), (1, 2)] {
+                let mut shown = self.copies[a].clone();
+                shown.merge(&self.copies[b]);
+                let shown = shown.siblings().values().next().map(|record| record.request.0);
+                let ended = shown.map(|put| self.puts[put as usize].answered);
+                for (number, put) in self.puts.iter().enumerate() {
+                    let is_missed = match ended {
+                        None => true,
+                        Some(ended) => ended.is_some_and(|ended| ended < put.began),
+                    };
+                    let is_answered = put.answered.is_some();
+                    assert!(!(is_answered && is_missed), "put {number} is behind {shown:?}");
+                }
+            }
+        }
+    }
+
+    /// As they are in a keyspace where the newest wins, and some that are not.
+    fn any_object() -> impl Strategy<Value = Object> {
+        (0..4_u64, 0..3_u64).prop_map(|(actor, counter)| {
+            let dot = Dot { actor: Actor(actor), counter: Counter(counter) };
+            // A dot names one write, which has one rank.
+            let rank = Some(Rank(actor / 2 + counter)).filter(|_| actor > 0);
+            let record = Record { rank, ..record(actor.into(), 0) };
+            Object::from_parts(Clock::of_dots([dot]), [(dot, record)])
+        })
+    }
+
+    fn merged(a: &Object, b: &Object) -> Object {
+        let mut merged = a.clone();
+        merged.merge(b);
+        merged
+    }
+
+    #[test]
+    fn however_often_a_key_is_written_it_holds_one_write() {
+        let mut cluster = Cluster::new(AHEAD_MS[1]);
+        for step in 0..1000 {
+            cluster.step = step;
+            cluster.begin(step % 3, step % 2);
+            while !cluster.under_way.is_empty() {
+                cluster.deliver(0);
+            }
+        }
+        let copy = &cluster.copies[0];
+        assert_eq!((copy.siblings().len(), copy.clock().dots().len()), (1, 1));
+        assert!(copy.clock().upto().is_empty());
+        assert!(cluster.copies.iter().all(|other| other.agrees_with(copy)));
+        assert_eq!(copy.siblings().values().next().unwrap().request, RequestId(999));
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(4000))]
+
+        #[test]
+        fn an_answered_put_is_behind_none_that_was_answered_before_it_began(
+            ahead in 0..AHEAD_MS.len(),
+            steps in prop::collection::vec((0..9_usize, 0..3_usize, 0..3_usize), 1..60)
+        ) {
+            let mut cluster = Cluster::new(AHEAD_MS[ahead]);
+            for (number, (which, asked, coordinator)) in steps.into_iter().enumerate() {
+                cluster.step = number + 1;
+                match cluster.under_way.len() {
+                    waiting if waiting > which => cluster.deliver(which),
+                    _ => cluster.begin(asked, coordinator),
+                }
+                cluster.check();
+            }
+        }
+
+        #[test]
+        fn the_merge_is_commutative_associative_and_idempotent(
+            a in any_object(), b in any_object(), c in any_object()
+        ) {
+            prop_assert_eq!(merged(&a, &b), merged(&b, &a));
+            prop_assert_eq!(merged(&merged(&a, &b), &c), merged(&a, &merged(&b, &c)));
+            prop_assert_eq!(merged(&a, &a), a);
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! The mutable, mergeable state of an object. Siblings are immutable; whatever changes without creating
+//! a version is kept here.
+
+mod encoding;
+
+pub(crate) use encoding::{get_position, put_position};
+
+use super::counter::PnCounter;
+use crate::version::vector::{Clock, Dot};
+use siphasher::sip::SipHasher13;
+use std::collections::BTreeMap;
+use std::hash::Hasher;
+
+/// The expiry of a value without a TTL.
+pub(super) const NEVER: u64 = u64::MAX;
+
+/// Touches, the counter and the state of actor retirement. Most objects have none of these.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct Metadata(Option<Box<Fields>>);
+
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub(super) struct Fields {
+    /// The last touch of each sibling that has been touched.
+    pub(super) touches: BTreeMap<Dot, Touch>,
+    pub(super) touched_until_ms: u64,
+    pub(super) counter: Option<PnCounter>,
+    pub(super) retirement: Retirement,
+}
+
+/// An expiry that overrides the one a sibling was written with. The highest stamp wins.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) struct Touch {
+    pub(super) stamp: u64,
+    pub(super) ends_ms: u64,
+}
+
+/// The progress of actor retirement; see [`super::retire`].
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub(super) struct Retirement {
+    /// The number of completed retirements.
+    pub(super) generation: u32,
+    /// The ID of the mark that was completed last.
+    pub(super) completed: u64,
+    /// The entries that the current retirement will remove; empty if none is in progress.
+    pub(super) marked: Clock,
+}
+
+impl Retirement {
+    /// Increases with each mark and each completion.
+    pub(super) fn stage(&self) -> u32 {
+        self.generation.saturating_mul(2).saturating_add(u32::from(!self.marked.is_empty()))
+    }
+
+    /// Identifies the current mark.
+    pub(super) fn mark_id(&self) -> Option<u64> {
+        if self.marked.is_empty() {
+            return None;
+        }
+        let mut bytes = self.generation.to_be_bytes().to_vec();
+        super::encoding::put_clock(&mut bytes, &self.marked);
+        let mut hasher = SipHasher13::new();
+        hasher.write(&bytes);
+        Some(hasher.finish())
+    }
+
+    fn precedence(&self) -> impl Ord {
+        (self.stage(), self.completed, self.mark_id())
+    }
+}
+
+impl Metadata {
+    /// Whether the object can be stored in an encoding without metadata.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_none()
+    }
+
+    /// The highest expiry that a touch has given to any version of the key, in Unix milliseconds; 0 if the
+    /// key was never touched. It outlives the version, because a stale replica may still hold that.
+    pub fn touched_until_ms(&self) -> u64 {
+        self.fields().map_or(0, |fields| fields.touched_until_ms)
+    }
+
+    /// Whether the key has a counter, which may have been deleted or have expired.
+    pub fn has_counter(&self) -> bool {
+        self.counter().is_some()
+    }
+
+    /// The number of counter shards that are stored.
+    pub fn shard_count(&self) -> usize {
+        self.counter().map_or(0, |counter| counter.shards.len())
+    }
+
+    pub(super) fn fields(&self) -> Option<&Fields> {
+        self.0.as_deref()
+    }
+
+    /// The caller must leave at least one field set, so that equal metadata has one representation.
+    pub(super) fn fields_mut(&mut self) -> &mut Fields {
+        self.0.get_or_insert_default()
+    }
+
+    pub(super) fn counter(&self) -> Option<&PnCounter> {
+        self.fields()?.counter.as_ref()
+    }
+
+    pub(super) fn counter_mut(&mut self) -> &mut PnCounter {
+        self.fields_mut().counter.get_or_insert_default()
+    }
+
+    pub(super) fn retirement(&self) -> Option<&Retirement> {
+        self.fields().map(|fields| &fields.retirement)
+    }
+
+    pub(super) fn is_adopted(&self, dot: Dot) -> bool {
+        self.counter().is_some_and(|counter| counter.adopted.contains(&dot))
+    }
+
+    /// When a sibling expires, given the expiry that it was written with.
+    pub(super) fn ends_ms(&self, dot: Dot, written: Option<u64>) -> u64 {
+        let touch = self.fields().and_then(|fields| fields.touches.get(&dot));
+        touch.map_or(written.unwrap_or(NEVER), |touch| touch.ends_ms)
+    }
+
+    /// When the last shard of the current window expires.
+    pub(super) fn shards_end_ms(&self) -> Option<u64> {
+        self.counter()?.parts().iter().map(|part| part.span.window.ends_ms).max()
+    }
+
+    /// The lattice join. The caller must [prune](Self::prune) the result.
+    pub(super) fn merge(&mut self, other: &Self) {
+        let Some(theirs) = other.fields() else { return };
+        let ours = self.fields_mut();
+        for (dot, touch) in &theirs.touches {
+            let last = ours.touches.entry(*dot).or_insert(*touch);
+            *last = (*last).max(*touch);
+        }
+        ours.touched_until_ms = ours.touched_until_ms.max(theirs.touched_until_ms);
+        if let Some(counter) = &theirs.counter {
+            ours.counter.get_or_insert_default().merge(counter);
+        }
+        if theirs.retirement.precedence() > ours.retirement.precedence() {
+            ours.retirement = theirs.retirement.clone();
+        }
+    }
+
+    /// Drops the entries of siblings that no longer exist.
+    pub(super) fn prune(&mut self, is_sibling: impl Fn(&Dot) -> bool) {
+        let Some(fields) = &mut self.0 else { return };
+        fields.touches.retain(|dot, _| is_sibling(dot));
+        if let Some(counter) = &mut fields.counter {
+            counter.adopted.retain(is_sibling);
+        }
+    }
+}

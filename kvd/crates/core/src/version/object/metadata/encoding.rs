@@ -1,0 +1,154 @@
+//! The encoding of object metadata. All integers are big-endian, and all lists are sorted.
+//! ```text
+//! touched until u64
+//! n u32, then n × (dot, stamp u64, expiry u64)      touches of siblings
+//! generation u32, completed mark u64, clock         retirement; the clock lists the marked entries
+//! u8: 1 if a counter follows, otherwise 0
+//!   opened u64, folded stage u32, folded siblings u64
+//!   n u32, then n × dot                             adopted siblings
+//!   n u32, then n × shard:
+//!     actor u64, latest position, span, request u128, reset position,
+//!     u8: 1 if a touch follows (stamp u64, span, version u64), otherwise 0
+//!
+//! position: version u64, length u8, total (two's complement, in as few bytes as possible)
+//! span:     start position, window expiry u64, window opened u64
+//! ```
+//! Times are Unix milliseconds. An expiry of `u64::MAX` means none.
+
+use super::{Fields, Metadata, Retirement, Touch};
+use crate::id::RequestId;
+use crate::version::hlc::Counter;
+use crate::version::object::counter::{Head, PnCounter, Position, Shard, ShardTouch, Span, Window};
+use crate::version::object::encoding::{
+    DOT_BYTES, DecodeError, get_clock, get_count, get_dot, put_clock, put_dot,
+};
+use crate::version::vector::Actor;
+use bytes::{Buf, BufMut, Bytes};
+
+impl Metadata {
+    /// The canonical encoding; no bytes if the metadata is empty.
+    pub fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        let Some(fields) = self.fields() else { return out };
+        out.put_u64(fields.touched_until_ms);
+        out.put_u32(fields.touches.len() as u32);
+        for (dot, touch) in &fields.touches {
+            put_dot(&mut out, *dot);
+            out.put_u64(touch.stamp);
+            out.put_u64(touch.ends_ms);
+        }
+        out.put_u32(fields.retirement.generation);
+        out.put_u64(fields.retirement.completed);
+        put_clock(&mut out, &fields.retirement.marked);
+        out.put_u8(fields.counter.is_some().into());
+        fields.counter.iter().for_each(|counter| put_counter(&mut out, counter));
+        out
+    }
+
+    /// Reads metadata that is not empty, and leaves the rest of `bytes`.
+    pub(in crate::version::object) fn decode(bytes: &mut Bytes) -> Result<Self, DecodeError> {
+        let start = bytes.clone();
+        let touched_until_ms = bytes.try_get_u64()?;
+        let touches = (0..get_count(bytes, DOT_BYTES)?).map(|_| {
+            let dot = get_dot(bytes)?;
+            Ok((dot, Touch { stamp: bytes.try_get_u64()?, ends_ms: bytes.try_get_u64()? }))
+        });
+        let touches = touches.collect::<Result<_, DecodeError>>()?;
+        let retirement = Retirement {
+            generation: bytes.try_get_u32()?,
+            completed: bytes.try_get_u64()?,
+            marked: get_clock(bytes)?,
+        };
+        let counter = (bytes.try_get_u8()? != 0).then(|| get_counter(bytes)).transpose()?;
+        let fields = Fields { touches, touched_until_ms, counter, retirement };
+        let metadata = Self((fields != Fields::default()).then(|| Box::new(fields)));
+        // Digests hash the encoding, so a second encoding of the same state must not exist.
+        match metadata.encode() == start[..start.len() - bytes.len()] {
+            true => Ok(metadata),
+            false => Err(DecodeError::Malformed("metadata that is not in canonical form")),
+        }
+    }
+}
+
+fn put_counter(out: &mut Vec<u8>, counter: &PnCounter) {
+    out.put_u64(counter.opened_ms);
+    out.put_u32(counter.folded_stage);
+    out.put_u64(counter.folded_siblings.0);
+    out.put_u32(counter.adopted.len() as u32);
+    counter.adopted.iter().for_each(|dot| put_dot(out, *dot));
+    out.put_u32(counter.shards.len() as u32);
+    for (actor, Shard { head, reset, touch }) in &counter.shards {
+        out.put_u64(actor.0);
+        put_position(out, head.latest);
+        put_span(out, head.span);
+        out.put_u128(head.request.0);
+        put_position(out, *reset);
+        out.put_u8(touch.is_some().into());
+        if let Some(touch) = touch {
+            out.put_u64(touch.stamp);
+            put_span(out, touch.span);
+            out.put_u64(touch.version.0);
+        }
+    }
+}
+
+fn get_counter(bytes: &mut Bytes) -> Result<PnCounter, DecodeError> {
+    let (opened_ms, folded_stage) = (bytes.try_get_u64()?, bytes.try_get_u32()?);
+    let folded_siblings = Counter(bytes.try_get_u64()?);
+    let adopted = (0..get_count(bytes, DOT_BYTES)?).map(|_| get_dot(bytes));
+    let adopted = adopted.collect::<Result<_, _>>()?;
+    let shards = (0..get_count(bytes, DOT_BYTES)?).map(|_| get_shard(bytes));
+    let shards = shards.collect::<Result<_, _>>()?;
+    Ok(PnCounter { opened_ms, shards, adopted, folded_stage, folded_siblings })
+}
+
+fn get_shard(bytes: &mut Bytes) -> Result<(Actor, Shard), DecodeError> {
+    let actor = Actor(bytes.try_get_u64()?);
+    let (latest, span) = (get_position(bytes)?, get_span(bytes)?);
+    let head = Head { latest, span, request: RequestId(bytes.try_get_u128()?) };
+    let reset = get_position(bytes)?;
+    let touch = match bytes.try_get_u8()? {
+        0 => None,
+        _ => Some(ShardTouch {
+            stamp: bytes.try_get_u64()?,
+            span: get_span(bytes)?,
+            version: Counter(bytes.try_get_u64()?),
+        }),
+    };
+    Ok((actor, Shard { head, reset, touch }))
+}
+
+fn put_span(out: &mut Vec<u8>, span: Span) {
+    put_position(out, span.from);
+    out.put_u64(span.window.ends_ms);
+    out.put_u64(span.window.opened_ms);
+}
+
+fn get_span(bytes: &mut Bytes) -> Result<Span, DecodeError> {
+    let from = get_position(bytes)?;
+    let window = Window { ends_ms: bytes.try_get_u64()?, opened_ms: bytes.try_get_u64()? };
+    Ok(Span { from, window })
+}
+
+/// Appends a position. Totals have a variable length to keep contexts short.
+pub(crate) fn put_position(out: &mut Vec<u8>, Position { version, total }: Position) {
+    let sign_bits = if total < 0 { total.leading_ones() } else { total.leading_zeros() };
+    let length = (i128::BITS - sign_bits) as usize / 8 + 1;
+    out.put_u64(version.0);
+    out.put_u8(length as u8);
+    out.put_slice(&total.to_be_bytes()[size_of::<i128>() - length..]);
+}
+
+/// Reads what [`put_position`] wrote.
+pub(crate) fn get_position(bytes: &mut Bytes) -> Result<Position, DecodeError> {
+    let version = Counter(bytes.try_get_u64()?);
+    let length = usize::from(bytes.try_get_u8()?);
+    if !(1..=size_of::<i128>()).contains(&length) {
+        return Err(DecodeError::Malformed("a counter total of an invalid length"));
+    }
+    let mut total = i128::from(bytes.try_get_i8()?);
+    for _ in 1..length {
+        total = total << 8 | i128::from(bytes.try_get_u8()?);
+    }
+    Ok(Position { version, total })
+}

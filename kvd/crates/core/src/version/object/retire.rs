@@ -1,0 +1,205 @@
+//! Actor retirement: removes old entries from a key's clock and folds old shards of its counter into one.
+//!
+//! An entry may be removed only when no copy that it protects against can arrive any more. That takes
+//! two steps, both made by one replica and spread by ordinary merges:
+//!
+//! 1. **Mark.** The replica lists the entries to remove. Nothing is removed yet. A copy that has the
+//!    mark has merged the marking copy, so it no longer holds any value that those entries supersede.
+//! 2. **Complete.** All members confirm twice, as for a tombstone, that every replica has the mark and
+//!    the same marked counter parts, and that no hint remains. The replica then removes the entries and
+//!    writes the sum of the marked parts to a new shard.
+//!
+//! A marked copy that meets a completed one removes the entries on its own list before merging, so they
+//! do not come back and the key stays writable throughout.
+//!
+//! The marked parts must not change between the confirmation and the fold. An owner that sees its actor
+//! marked therefore takes a new one, and a marked copy resets either all of the parts, including the
+//! future shard, or none of them.
+
+use super::counter::{Head, Position, ShardPart, Span};
+use super::metadata::Retirement;
+use super::view::Parts;
+use super::{Object, WriteRefused};
+use crate::id::RequestId;
+use crate::version::hlc::Counter;
+use crate::version::vector::{Actor, Clock, Dot};
+use siphasher::sip128::{Hasher128, SipHasher13};
+use std::collections::BTreeSet;
+use std::hash::Hasher;
+
+/// Retirement starts when a clock or a counter has more entries than this.
+pub const RETIRE_ABOVE: usize = 12;
+
+/// The newest entries are kept, because their actors are probably still in use.
+const ENTRIES_KEPT: usize = 4;
+
+/// The only version of a shard that results from a fold.
+pub(super) const FOLD_VERSION: Counter = Counter(1);
+
+impl Object {
+    /// Whether the key is large enough for a retirement, or one is in progress.
+    pub fn needs_retirement(&self) -> bool {
+        let parts = self.metadata.counter().map_or(0, |it| it.shards.len() + it.adopted.len());
+        let is_large = self.clock.len().max(parts) > RETIRE_ABOVE;
+        (is_large || self.marked().is_some()) && self.newest().is_none() && !self.is_partial
+    }
+
+    /// Marks the old entries. Returns false if there are none, or if a retirement is in progress.
+    pub fn mark_for_retirement(&mut self) -> bool {
+        if !self.needs_retirement() || self.marked().is_some() {
+            return false;
+        }
+        let marked = self.retirable();
+        if marked.is_empty() {
+            return false;
+        }
+        self.metadata.fields_mut().retirement.marked = marked;
+        self.release_marked_actor();
+        true
+    }
+
+    /// What all replicas must agree on before the retirement in progress is completed.
+    pub fn retirement_digest(&self) -> Option<u128> {
+        let id = self.metadata.retirement()?.mark_id().filter(|_| !self.is_partial)?;
+        let mut hasher = SipHasher13::new();
+        hasher.write(&id.to_be_bytes());
+        let parts = self.marked_parts();
+        for dot in parts.dots() {
+            hasher.write(&dot.actor.0.to_be_bytes());
+            hasher.write(&dot.counter.0.to_be_bytes());
+        }
+        hasher.write(&parts.sum().to_be_bytes());
+        Some(hasher.finish128().as_u128())
+    }
+
+    /// Completes the retirement that all members have confirmed with `digest`. Returns false if this copy
+    /// has changed since.
+    pub fn complete_retirement(&mut self, digest: u128) -> bool {
+        if self.retirement_digest() != Some(digest) {
+            return false;
+        }
+        if let Some(ShardPart { actor, latest, span }) = self.pending_fold() {
+            let stage = self.retirement_stage();
+            let siblings = self.marked_parts().siblings.iter().map(|it| it.dot.counter).max();
+            let counter = self.metadata.counter_mut();
+            let head = Head { latest, span, request: RequestId::default() };
+            counter.shards.entry(actor).or_default().head = head;
+            counter.folded_stage = stage;
+            counter.folded_siblings = counter.folded_siblings.max(siblings.unwrap_or_default());
+        }
+        self.remove_marked();
+        true
+    }
+
+    /// The clock entries and counter parts to mark. An entry that covers an ordinary sibling stays: the
+    /// sibling may be superseded on one replica and still live on another when the retirement completes.
+    fn retirable(&self) -> Clock {
+        let ordinary = self.siblings.keys().filter(|dot| !self.metadata.is_adopted(**dot));
+        let pinned: BTreeSet<Actor> = ordinary.map(|dot| dot.actor).collect();
+        let upto = self.clock.upto().iter().map(|(&actor, &counter)| Dot { actor, counter });
+        let upto: Vec<Dot> = upto.collect();
+        let mut versions: Vec<Counter> =
+            upto.iter().chain(self.clock.dots()).map(|dot| dot.counter).collect();
+        versions.sort_unstable();
+        let oldest_kept = versions.get(versions.len().saturating_sub(ENTRIES_KEPT)).copied();
+        let is_old = |dot: &Dot| oldest_kept.is_some_and(|kept| dot.counter < kept);
+        let upto = upto.into_iter().filter(|dot| is_old(dot) && !pinned.contains(&dot.actor));
+        let dots = self.clock.dots().iter().copied();
+        let mut dots: Vec<Dot> =
+            dots.filter(|dot| is_old(dot) && !self.siblings.contains_key(dot)).collect();
+        if let Some(counter) = self.metadata.counter() {
+            let shards = counter.shards.iter();
+            let shards = shards.map(|(&actor, shard)| Dot { actor, counter: shard.version() });
+            let mut parts: Vec<Dot> = shards.chain(counter.adopted.iter().copied()).collect();
+            parts.sort_by_key(|dot| dot.counter);
+            dots.extend(&parts[..parts.len().saturating_sub(ENTRIES_KEPT)]);
+        }
+        Clock::from_parts(
+            upto.map(|dot| (dot.actor, dot.counter)).collect(),
+            dots.into_iter().collect(),
+        )
+    }
+
+    fn marked(&self) -> Option<&Clock> {
+        self.metadata.retirement().map(|it| &it.marked).filter(|marked| !marked.is_empty())
+    }
+
+    pub(super) fn retirement_stage(&self) -> u32 {
+        self.metadata.retirement().map_or(0, Retirement::stage)
+    }
+
+    /// The parts of the current window that the retirement in progress will fold.
+    pub(super) fn marked_parts(&self) -> Parts {
+        let Some(marked) = self.marked() else { return Parts::default() };
+        let mut parts = self.parts();
+        parts.shards.retain(|part| marked.covers(part.dot()));
+        parts.siblings.retain(|part| marked.covers(part.dot));
+        parts
+    }
+
+    /// The shard that the marked parts will become.
+    pub(super) fn pending_fold(&self) -> Option<ShardPart> {
+        let actor = Actor(self.metadata.retirement()?.mark_id()?);
+        let parts = self.marked_parts();
+        let span = Span { from: Position::default(), window: parts.window()? };
+        Some(ShardPart {
+            actor,
+            latest: Position { version: FOLD_VERSION, total: parts.sum() },
+            span,
+        })
+    }
+
+    /// Extends a reset of the marked parts to the shard that they will become. `before` is what they were
+    /// before the reset.
+    pub(super) fn reset_fold(&mut self, before: &Parts) -> Result<(), WriteRefused> {
+        let after = self.marked_parts();
+        match self.metadata.retirement().and_then(Retirement::mark_id) {
+            Some(id) if after.is_empty() && !before.is_empty() => {
+                let position = Position { version: FOLD_VERSION, total: 0 };
+                self.metadata.counter_mut().reset(Actor(id), position);
+                Ok(())
+            }
+            _ if after == *before => Ok(()),
+            _ => Err(WriteRefused::StaleContext),
+        }
+    }
+
+    /// Whether `other` shows that this copy's retirement was completed.
+    pub(super) fn is_retired_by(&self, other: &Self) -> bool {
+        let theirs = other.metadata.retirement().map(|retirement| retirement.completed);
+        theirs.is_some() && theirs == self.metadata.retirement().and_then(Retirement::mark_id)
+    }
+
+    /// Removes the marked entries and parts, and ends the retirement.
+    pub(super) fn remove_marked(&mut self) {
+        let fields = self.metadata.fields_mut();
+        let retirement = &mut fields.retirement;
+        retirement.completed = retirement.mark_id().unwrap_or_default();
+        retirement.generation = retirement.generation.saturating_add(1);
+        let marked = std::mem::take(&mut retirement.marked);
+        if let Some(counter) = &mut fields.counter {
+            counter
+                .shards
+                .retain(|&actor, it| !marked.covers(Dot { actor, counter: it.version() }));
+            self.siblings.retain(|dot, _| !(counter.adopted.contains(dot) && marked.covers(*dot)));
+        }
+        self.prune_metadata();
+        let pinned: BTreeSet<Actor> = self.siblings.keys().map(|dot| dot.actor).collect();
+        let upto = self.clock.upto().iter().filter(|(actor, counter)| {
+            pinned.contains(actor) || marked.upto().get(actor).is_none_or(|last| last < counter)
+        });
+        let dots = self.clock.dots().iter();
+        let dots = dots.filter(|dot| !marked.covers(**dot) || self.siblings.contains_key(dot));
+        let upto = upto.map(|(actor, counter)| (*actor, *counter)).collect();
+        self.clock = Clock::from_parts(upto, dots.copied().collect());
+    }
+
+    /// Gives up this replica's actor if it is marked.
+    pub(super) fn release_marked_actor(&mut self) {
+        let (Some(marked), Some(mine)) = (self.marked(), self.mine) else { return };
+        let has_dot = marked.dots().iter().any(|dot| dot.actor == mine.actor);
+        if has_dot || marked.upto().contains_key(&mine.actor) {
+            self.mine = None;
+        }
+    }
+}

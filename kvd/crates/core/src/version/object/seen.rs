@@ -1,0 +1,264 @@
+//! What a client has seen of a key: the content of a context, and how a write applies it to a counter.
+//!
+//! A context may always cover less than its holder saw, because the worst result is an extra sibling. It
+//! must never cover a live value that its holder did not see. Contexts stay small by using that freedom:
+//! they omit old entries that cover only superseded writes, and the coordinator of the next write
+//! recovers those from the replicas.
+
+use super::counter::{Position, Window};
+use super::view::{Parts, SiblingPart};
+use super::{Object, WriteRefused};
+use crate::small_map::{SmallMap, SmallSet};
+use crate::version::hlc::Counter;
+use crate::version::vector::{Actor, Clock, Dot};
+use siphasher::sip::SipHasher13;
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::hash::Hasher;
+
+/// The number of clock entries in a context, unless its values need more.
+pub const CONTEXT_ENTRIES_MAX: usize = 16;
+
+/// The number of parts of a counter that a context lists individually.
+pub const CONTEXT_PARTS_MAX: usize = 10;
+
+/// The content of a context.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct Seen {
+    /// The writes that were seen.
+    pub clock: Clock,
+    /// The increments that were seen, if the key was a counter.
+    pub counter: Option<SeenCounter>,
+}
+
+/// The increments of a counter that a client has seen.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct SeenCounter {
+    /// The retirement stage of the copy that was read.
+    pub stage: u32,
+    /// The low 64 bits of the sum. A context also serves as an ETag, and a partial reset changes the sum
+    /// without changing any position.
+    pub sum: u64,
+    /// The positions of the most recently updated shards.
+    pub positions: Vec<(Actor, Position)>,
+    /// Stands for all older parts, if there are too many to list.
+    pub older: Option<OlderParts>,
+}
+
+/// A fingerprint of all parts of a counter up to a version.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct OlderParts {
+    /// The newest version among them.
+    pub through: Counter,
+    /// A hash of their dots.
+    pub hash: u64,
+}
+
+/// Which values the context of a read covers.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Scope {
+    /// The values that were visible at this time. A value that has expired in this copy may have been
+    /// extended in another, so it is not covered.
+    VisibleAt(u64),
+    /// Expired values too, for a write that replaces whatever the key holds.
+    Everything,
+}
+
+impl From<Clock> for Seen {
+    fn from(clock: Clock) -> Self {
+        Self { clock, counter: None }
+    }
+}
+
+impl Seen {
+    /// Whether nothing was seen.
+    pub fn is_empty(&self) -> bool {
+        self.clock.is_empty() && self.counter.is_none()
+    }
+
+    /// Whether the context may omit superseded writes. The coordinator then reads the replicas first, so
+    /// that its write also supersedes those on a stale replica.
+    pub fn is_abridged(&self) -> bool {
+        self.counter.is_some() || self.clock.len() >= CONTEXT_ENTRIES_MAX
+    }
+}
+
+impl Object {
+    /// The context of a read.
+    pub fn context(&self, scope: Scope) -> Seen {
+        let (hidden, parts) = match scope {
+            Scope::VisibleAt(now_ms) => {
+                (self.expired_siblings(now_ms), self.live_parts(now_ms).unwrap_or_default())
+            }
+            Scope::Everything => (Vec::new(), self.all_parts()),
+        };
+        let hidden: BTreeSet<Dot> = hidden.into_iter().collect();
+        if parts.is_empty() {
+            return self.clock_without(&hidden, None, &Clock::new()).into();
+        }
+        let mut seen = self.counter_context(&parts);
+        let plain = self.siblings.iter().filter(|(dot, record)| {
+            record.value.is_some() && !hidden.contains(dot) && !self.metadata.is_adopted(**dot)
+        });
+        seen.clock.join(&Clock::of_dots(plain.map(|(dot, _)| *dot)));
+        seen
+    }
+
+    /// The context in the reply to the put or delete `dot`, whose own context was `before`. It covers that
+    /// write and everything that is already superseded, but no concurrent value.
+    pub fn context_after(&self, dot: Dot, before: &Clock) -> Seen {
+        if self.newest().is_some() {
+            return Clock::of_dots([dot]).into();
+        }
+        let concurrent = self.siblings.iter().filter(|(other, record)| {
+            record.value.is_some() && **other != dot && !before.covers(**other)
+        });
+        let concurrent = concurrent.map(|(dot, _)| *dot).collect();
+        self.clock_without(&concurrent, Some(dot), before).into()
+    }
+
+    /// A clock that covers every value except `hidden`, the write `own`, and as many superseded writes as
+    /// fit. `earlier` is a clock that covers none of `hidden`.
+    fn clock_without(&self, hidden: &BTreeSet<Dot>, own: Option<Dot>, earlier: &Clock) -> Clock {
+        if hidden.is_empty() && self.clock.len() <= CONTEXT_ENTRIES_MAX {
+            return self.clock.clone();
+        }
+        let upto = self.clock.upto().iter().map(|(&actor, &counter)| {
+            let lowest = hidden.range(Dot { actor, counter: Counter(0) }..=Dot { actor, counter });
+            let below = lowest.map(|dot| Counter(dot.counter.0.saturating_sub(1))).next();
+            (actor, below.unwrap_or(counter))
+        });
+        let values = self.siblings.iter().filter(|(_, record)| record.value.is_some());
+        let values = values.map(|(dot, _)| *dot).filter(|dot| !hidden.contains(dot));
+        let needed: BTreeSet<Dot> = values.chain(own).collect();
+        let dots = self.clock.dots().iter().chain(earlier.dots()).chain(&needed);
+        let dots = dots.copied().filter(|dot| !hidden.contains(dot));
+        abridge(Clock::from_parts(upto.collect(), dots.collect()), &needed)
+    }
+
+    /// The context that covers these parts of the counter and nothing else.
+    pub(super) fn counter_context(&self, parts: &Parts) -> Seen {
+        let mut dots: Vec<Dot> = parts.dots().collect();
+        dots.sort_by_key(|dot| Reverse(dot.counter));
+        let through = dots.get(CONTEXT_PARTS_MAX).map(|dot| dot.counter);
+        let is_listed = |version: Counter| through.is_none_or(|through| version > through);
+        let shards = parts.shards.iter().filter(|part| is_listed(part.latest.version));
+        let mut positions: Vec<_> = shards.map(|part| (part.actor, part.latest)).collect();
+        // The marked parts may have been folded by the time the context is used.
+        positions.extend(self.pending_fold().map(|fold| (fold.actor, fold.latest)));
+        let counter = SeenCounter {
+            stage: self.retirement_stage(),
+            sum: parts.sum() as u64,
+            positions,
+            older: through.map(|through| self.older_parts(through)),
+        };
+        let siblings = parts.siblings.iter().map(|part| part.dot);
+        let clock = Clock::of_dots(siblings.filter(|dot| is_listed(dot.counter)));
+        Seen { clock, counter: Some(counter) }
+    }
+
+    /// The parts of all windows, including those that ended before the current one was opened.
+    fn all_parts(&self) -> Parts {
+        let Some(counter) = self.metadata.counter() else { return Parts::default() };
+        let siblings = counter.adopted.iter().map(|&dot| SiblingPart {
+            dot,
+            amount: 0,
+            window: Window::default(),
+        });
+        Parts { shards: counter.unreset_shards().collect(), siblings: siblings.collect() }
+    }
+
+    fn older_parts(&self, through: Counter) -> OlderParts {
+        let mut hasher = SipHasher13::new();
+        if let Some(counter) = self.metadata.counter() {
+            let shards = counter.shards.iter();
+            let shards = shards.map(|(&actor, it)| Dot { actor, counter: it.head.latest.version });
+            let is_older = |dot: &Dot| (Counter(1)..=through).contains(&dot.counter);
+            for dot in shards.chain(counter.adopted.iter().copied()).filter(is_older) {
+                hasher.write(&dot.actor.0.to_be_bytes());
+                hasher.write(&dot.counter.0.to_be_bytes());
+            }
+        }
+        OlderParts { through, hash: hasher.finish() }
+    }
+
+    /// Removes everything that a put or delete has seen. `None` stands for all that this copy holds.
+    pub(super) fn supersede(
+        &mut self,
+        seen: Option<&Seen>,
+        now_ms: u64,
+    ) -> Result<(), WriteRefused> {
+        let marked_before = self.marked_parts();
+        match seen {
+            None => {
+                self.siblings = SmallMap::new();
+                self.reset_through(Counter(u64::MAX));
+            }
+            Some(seen) => {
+                self.reset_seen(seen, now_ms)?;
+                self.siblings.retain(|dot, _| !seen.clock.covers(*dot));
+                self.clock.join(&seen.clock);
+            }
+        }
+        self.prune_metadata();
+        self.reset_fold(&marked_before)
+    }
+
+    fn reset_seen(&mut self, seen: &Seen, now_ms: u64) -> Result<(), WriteRefused> {
+        let predates_fold = self.metadata.counter().is_some_and(|counter| match &seen.counter {
+            Some(theirs) => theirs.stage < counter.folded_stage,
+            None => !seen.clock.is_empty() && seen.clock.newest() <= counter.folded_siblings,
+        });
+        if predates_fold && self.live_parts(now_ms).is_some() {
+            return Err(WriteRefused::StaleContext);
+        }
+        let Some(SeenCounter { positions, older, .. }) = &seen.counter else { return Ok(()) };
+        if let Some(older) = older {
+            if self.older_parts(older.through) != *older {
+                return Err(WriteRefused::StaleContext);
+            }
+            self.reset_through(older.through);
+        }
+        for (actor, position) in positions {
+            self.metadata.counter_mut().reset(*actor, *position);
+        }
+        Ok(())
+    }
+
+    /// Resets every part of the counter whose version is at most `through`.
+    fn reset_through(&mut self, through: Counter) {
+        if !self.metadata.has_counter() {
+            return;
+        }
+        let counter = self.metadata.counter_mut();
+        let shards: Vec<_> = counter.unreset_shards().collect();
+        for shard in shards.into_iter().filter(|shard| shard.latest.version <= through) {
+            counter.reset(shard.actor, shard.latest);
+        }
+        self.siblings.retain(|dot, _| dot.counter > through || !counter.adopted.contains(dot));
+    }
+}
+
+/// Keeps the entries that cover a `needed` dot, and the newest others up to [`CONTEXT_ENTRIES_MAX`].
+fn abridge(clock: Clock, needed: &BTreeSet<Dot>) -> Clock {
+    if clock.len() <= CONTEXT_ENTRIES_MAX {
+        return clock;
+    }
+    let ranges = clock.upto().iter().map(|(&actor, &counter)| {
+        let last = Dot { actor, counter };
+        (needed.range(Dot { actor, counter: Counter(0) }..=last).next().is_some(), last, true)
+    });
+    let dots = clock.dots().iter().map(|dot| (needed.contains(dot), *dot, false));
+    let mut entries: Vec<(bool, Dot, bool)> = ranges.chain(dots).collect();
+    entries.sort_by_key(|(is_needed, dot, _)| Reverse((*is_needed, dot.counter)));
+    let needed_count = entries.iter().filter(|(is_needed, ..)| *is_needed).count();
+    let (mut upto, mut dots) = (SmallMap::new(), SmallSet::new());
+    for (_, dot, is_range) in entries.into_iter().take(needed_count.max(CONTEXT_ENTRIES_MAX)) {
+        if is_range {
+            upto.insert(dot.actor, dot.counter);
+        } else {
+            dots.insert(dot);
+        }
+    }
+    Clock::from_parts(upto, dots)
+}

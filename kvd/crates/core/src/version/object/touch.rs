@@ -1,0 +1,47 @@
+//! Touch: a new expiry for an existing version. It mints no dot, so whatever supersedes the version
+//! supersedes the touch as well.
+
+use super::metadata::{NEVER, Touch};
+use super::{Coordinated, Object, WriteRefused};
+use crate::version::hlc::Counter;
+use crate::version::vector::Dot;
+
+impl Object {
+    /// Sets the expiry of the only value that is visible at `now_ms`.
+    pub(super) fn touch(
+        mut self,
+        ends_ms: Option<u64>,
+        now_ms: u64,
+    ) -> Result<Coordinated, WriteRefused> {
+        let visible = self.visible(now_ms, |_| 0);
+        let [only] = &visible[..] else { return Err(WriteRefused::NotOneValue(visible.len())) };
+        let (stamp, mut ends_ms) = (self.next_stamp(now_ms), ends_ms.unwrap_or(NEVER));
+        let dots: Vec<Dot> = match self.live_parts(now_ms) {
+            None => self.live_siblings(now_ms).map(|(dot, _)| dot).collect(),
+            Some(mut parts) => {
+                parts.shards.extend(self.pending_fold());
+                let counter = self.metadata.counter_mut();
+                ends_ms = counter.after_opening(ends_ms);
+                counter.touch(&parts.shards, stamp, ends_ms);
+                parts.siblings.iter().map(|part| part.dot).collect()
+            }
+        };
+        self.touch_siblings(dots, Touch { stamp, ends_ms });
+        Ok(Coordinated { object: self, dot: only.dot, ceiling: None })
+    }
+
+    pub(super) fn touch_siblings(&mut self, dots: Vec<Dot>, touch: Touch) {
+        let fields = self.metadata.fields_mut();
+        fields.touches.extend(dots.into_iter().map(|dot| (dot, touch)));
+        fields.touched_until_ms = fields.touched_until_ms.max(touch.ends_ms);
+    }
+
+    /// A stamp above that of every touch in this copy, so that a later touch wins even if its
+    /// coordinator's clock is behind.
+    pub(super) fn next_stamp(&self, now_ms: u64) -> u64 {
+        let siblings = self.metadata.fields().into_iter().flat_map(|it| it.touches.values());
+        let shards = self.metadata.counter().and_then(|counter| counter.last_stamp());
+        let last = siblings.map(|touch| touch.stamp).chain(shards).max();
+        Counter::at_ms(now_ms).0.max(last.map_or(0, |last| last.saturating_add(1)))
+    }
+}

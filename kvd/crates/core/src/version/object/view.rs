@@ -1,0 +1,188 @@
+//! The values that a client sees in an object at a given time.
+
+use super::counter::{ShardPart, Window};
+use super::metadata::NEVER;
+use super::{Object, Record, Seen};
+use crate::id::RequestId;
+use crate::value::Value;
+use crate::version::vector::{Clock, Dot};
+use bytes::Bytes;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// One value as a client sees it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Visible {
+    /// The write that produced it; for a counter, the newest add.
+    pub dot: Dot,
+    /// The value, with its current expiry.
+    pub record: Record,
+    /// Whether the value is the sum of a counter.
+    pub is_counter: bool,
+    /// The context that covers only this value.
+    pub context: Seen,
+}
+
+/// Everything that counts toward the current window of a counter.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub(super) struct Parts {
+    pub(super) shards: Vec<ShardPart>,
+    pub(super) siblings: Vec<SiblingPart>,
+}
+
+/// An adopted sibling.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct SiblingPart {
+    pub(super) dot: Dot,
+    pub(super) amount: i64,
+    pub(super) window: Window,
+}
+
+impl Parts {
+    pub(super) fn is_empty(&self) -> bool {
+        self.shards.is_empty() && self.siblings.is_empty()
+    }
+
+    pub(super) fn sum(&self) -> i128 {
+        let siblings = self.siblings.iter().map(|part| i128::from(part.amount));
+        self.shards.iter().map(ShardPart::amount).chain(siblings).fold(0, i128::wrapping_add)
+    }
+
+    /// The window that ends last, which determines the expiry of the whole counter.
+    pub(super) fn window(&self) -> Option<Window> {
+        let siblings = self.siblings.iter().map(|part| part.window);
+        self.shards.iter().map(|part| part.span.window).chain(siblings).max()
+    }
+
+    pub(super) fn dots(&self) -> impl Iterator<Item = Dot> {
+        self.shards.iter().map(ShardPart::dot).chain(self.siblings.iter().map(|part| part.dot))
+    }
+}
+
+impl Object {
+    /// The values that a client sees at `now_ms`. `checksum` computes the checksum of a counter's sum.
+    pub fn visible(&self, now_ms: u64, checksum: impl FnOnce(&[u8]) -> u32) -> Vec<Visible> {
+        let plain = self.live_groups(now_ms).into_iter().filter_map(|group| {
+            let &(dot, record) = group.first()?;
+            let ends_ms = group.iter().map(|(dot, record)| self.ends_ms(*dot, record)).max()?;
+            let mut clock = self.context_of(dot);
+            clock.join(&Clock::of_dots(group.iter().map(|(dot, _)| *dot)));
+            let record = Record { ends_ms: expiry(ends_ms), ..record.clone() };
+            Some(Visible { dot, record, is_counter: false, context: clock.into() })
+        });
+        let counter = self.live_parts(now_ms).and_then(|parts| {
+            let text = Bytes::from(parts.sum().to_string());
+            let record = Record {
+                checksum: checksum(&text),
+                value: Some(Value::Plain(text)),
+                request: RequestId::default(),
+                rank: None,
+                ends_ms: expiry(parts.window()?.ends_ms),
+            };
+            let dot = parts.dots().max_by_key(|dot| dot.counter)?;
+            Some(Visible { dot, record, is_counter: true, context: self.counter_context(&parts) })
+        });
+        plain.chain(counter).collect()
+    }
+
+    /// The number of [visible](Self::visible) values.
+    pub fn value_count(&self, now_ms: u64) -> usize {
+        self.live_groups(now_ms).len() + usize::from(self.live_parts(now_ms).is_some())
+    }
+
+    /// Whether a get finds the key.
+    pub fn has_value(&self, now_ms: u64) -> bool {
+        self.live_siblings(now_ms).next().is_some() || self.live_parts(now_ms).is_some()
+    }
+
+    /// The live values that are not part of a counter, as they were written. A put that was retried
+    /// through another coordinator leaves two siblings and is listed once. Storage keeps both, because
+    /// dropping one would break the merge laws: a replica that had seen only the other would bring it back.
+    pub fn live(&self, now_ms: u64) -> Vec<(Dot, &Record)> {
+        let mut requests = BTreeSet::new();
+        let is_first = |(_, it): &(Dot, &Record)| requests.insert((it.request, it.checksum));
+        self.live_siblings(now_ms).filter(is_first).collect()
+    }
+
+    /// The clock that covers the sibling `dot` and other attempts of the same request.
+    pub fn context_of(&self, dot: Dot) -> Clock {
+        let Some(shown) = self.siblings.get(&dot) else {
+            return Clock::new();
+        };
+        let twins = self.siblings.iter().filter(|(_, record)| record.request == shown.request);
+        Clock::of_dots(twins.map(|(dot, _)| *dot))
+    }
+
+    pub(super) fn ends_ms(&self, dot: Dot, record: &Record) -> u64 {
+        self.metadata.ends_ms(dot, record.ends_ms)
+    }
+
+    /// The siblings that have an unexpired value and are not part of a counter.
+    pub(super) fn live_siblings(&self, now_ms: u64) -> impl Iterator<Item = (Dot, &Record)> {
+        self.siblings.iter().map(|(dot, record)| (*dot, record)).filter(move |(dot, record)| {
+            record.value.is_some()
+                && now_ms < self.ends_ms(*dot, record)
+                && !self.metadata.is_adopted(*dot)
+        })
+    }
+
+    /// The siblings whose value has expired, as far as this copy knows.
+    pub(super) fn expired_siblings(&self, now_ms: u64) -> Vec<Dot> {
+        let is_counting = self.live_parts(now_ms).is_some();
+        let opened_ms = self.metadata.counter().map_or(0, |counter| counter.opened_ms);
+        let expired = self.siblings.iter().filter(|(dot, record)| {
+            let ends_ms = self.ends_ms(**dot, record);
+            match self.metadata.is_adopted(**dot) {
+                true => !is_counting || ends_ms <= opened_ms,
+                false => record.value.is_some() && ends_ms <= now_ms,
+            }
+        });
+        expired.map(|(dot, _)| *dot).collect()
+    }
+
+    /// The live siblings, grouped by the value that they are shown as. All empty values form one group,
+    /// so that a set member that was added concurrently is not a conflict.
+    fn live_groups(&self, now_ms: u64) -> Vec<Vec<(Dot, &Record)>> {
+        if self.siblings.len() == 1 {
+            return self.live_siblings(now_ms).map(|only| vec![only]).collect();
+        }
+        let (mut groups, mut indexes) = (Vec::<Vec<_>>::new(), BTreeMap::new());
+        for (dot, record) in self.live_siblings(now_ms) {
+            let is_empty = record.value.as_ref().is_some_and(|value| value.length() == 0);
+            let identity = (!is_empty).then_some((record.request, record.checksum));
+            let index = *indexes.entry(identity).or_insert(groups.len());
+            groups.resize_with(groups.len().max(index + 1), Vec::new);
+            groups[index].push((dot, record));
+        }
+        groups
+    }
+
+    /// The parts of the counter's current window, whether or not it has expired.
+    pub(super) fn parts(&self) -> Parts {
+        let Some(counter) = self.metadata.counter() else { return Parts::default() };
+        let opened_ms = counter.opened_ms;
+        let siblings = counter.adopted.iter().filter_map(|&dot| {
+            let record = self.siblings.get(&dot)?;
+            let window = Window { ends_ms: self.ends_ms(dot, record), opened_ms };
+            let amount = number(record).filter(|_| window.ends_ms > opened_ms)?;
+            Some(SiblingPart { dot, amount, window })
+        });
+        Parts { shards: counter.parts(), siblings: siblings.collect() }
+    }
+
+    /// The parts of the counter, if it exists at `now_ms`.
+    pub(super) fn live_parts(&self, now_ms: u64) -> Option<Parts> {
+        Some(self.parts()).filter(|parts| parts.window().is_some_and(|it| now_ms < it.ends_ms))
+    }
+}
+
+fn expiry(ends_ms: u64) -> Option<u64> {
+    (ends_ms != NEVER).then_some(ends_ms)
+}
+
+/// The value of a record as a 64-bit integer.
+pub(crate) fn number(record: &Record) -> Option<i64> {
+    match &record.value {
+        Some(Value::Plain(text)) => str::from_utf8(text).ok()?.trim().parse().ok(),
+        _ => None, // a tombstone, or compressed and therefore longer than any integer
+    }
+}

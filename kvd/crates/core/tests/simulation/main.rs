@@ -1,0 +1,6 @@
+//! Deterministic simulations of the core's protocols.
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+mod cluster;
+mod objects;
+mod transitions;

@@ -1,0 +1,456 @@
+//! A seeded simulation of one key: three replicas, two fallbacks, clients with old contexts, crashes,
+//! delayed and lost messages, and actor retirement.
+//!
+//! The oracle shares nothing with the object. Every write has a number, and each copy carries the plain
+//! sets of writes that it has received and of those that a client saw and replaced. An add increments by
+//! a power of two, so a sum identifies its adds.
+
+use super::node::{Node, add, delete, put, text_length, touch, values};
+use kvd_core::version::object::{
+    Action, Intent, Object, RETIRE_ABOVE, Rank, ReadCoverage, ReplicaRead, Scope, Seen,
+    WriteRefused,
+};
+use std::collections::{BTreeMap, BTreeSet};
+
+const REPLICAS: usize = 3;
+const NODES: usize = REPLICAS + 2;
+const STEPS: u64 = 700;
+const STEP_MS: u64 = 10;
+
+/// A message is lost if it is not delivered within this time. The grace period must be longer.
+const MESSAGE_LIFETIME_MS: u64 = 500;
+const GRACE_MS: u64 = MESSAGE_LIFETIME_MS + STEP_MS;
+
+/// The number of bits in a positive 64-bit sum.
+const ADDS_MAX: usize = 62;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Workload {
+    Siblings,
+    /// Values with a TTL, and touches.
+    Sessions,
+    /// The same in a last-write-wins keyspace. Only the merge laws and convergence are checked.
+    NewestSessions,
+    Counter,
+    /// A counter with a TTL.
+    Windows,
+    /// All operations on one key. Only the merge laws and convergence are checked.
+    Mixed,
+}
+
+/// A safety rule that the simulated cluster breaks.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Bug {
+    IgnoresReplicas,
+    IgnoresHints,
+    NoGracePeriod,
+    /// Claims to have read all replicas before it removes expired values.
+    TrustsOwnExpiry,
+}
+
+type Writes = BTreeSet<usize>;
+
+#[derive(Clone, Default, Debug)]
+struct Oracle {
+    received: Writes,
+    replaced: Writes,
+    /// A time until which each write is guaranteed to last.
+    lasts_until: BTreeMap<usize, u64>,
+}
+
+impl Oracle {
+    fn merge(&mut self, other: &Self) {
+        self.received.extend(&other.received);
+        self.replaced.extend(&other.replaced);
+        other.lasts_until.iter().for_each(|(write, until)| self.extend(*write, *until));
+    }
+
+    fn extend(&mut self, write: usize, until: u64) {
+        let known = self.lasts_until.entry(write).or_default();
+        *known = until.max(*known);
+    }
+}
+
+struct Message {
+    to: usize,
+    sent_ms: u64,
+    object: Object,
+    oracle: Oracle,
+}
+
+#[derive(Clone, Default)]
+struct Client {
+    context: Seen,
+    saw: Writes,
+    /// The number of retirements that had been completed when it got the context.
+    retirements: u64,
+}
+
+struct Simulation {
+    random: u64,
+    workload: Workload,
+    bug: Option<Bug>,
+    now_ms: u64,
+    nodes: Vec<Node>,
+    oracles: Vec<Oracle>,
+    network: Vec<Message>,
+    clients: Vec<Client>,
+    /// A node that neither sends nor receives.
+    isolated: Option<usize>,
+    /// Whether clients cannot reach that node either.
+    is_down: bool,
+    writes: usize,
+    /// Everything that any write has replaced, even if that write was lost.
+    replaced: Writes,
+    /// What all members confirmed, and since when.
+    confirmed: Option<(u128, u64)>,
+    retirements: u64,
+}
+
+impl Simulation {
+    fn new(seed: u64, workload: Workload, bug: Option<Bug>) -> Self {
+        Self {
+            random: seed,
+            workload,
+            bug,
+            now_ms: 1000,
+            nodes: (0..NODES).map(Node::new).collect(),
+            oracles: vec![Oracle::default(); NODES],
+            network: Vec::new(),
+            clients: vec![Client::default(); 3],
+            isolated: None,
+            is_down: false,
+            writes: 0,
+            replaced: Writes::new(),
+            confirmed: None,
+            retirements: 0,
+        }
+    }
+
+    /// SplitMix64.
+    fn below(&mut self, end: usize) -> usize {
+        self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let z = (self.random ^ (self.random >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        let z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        ((z ^ (z >> 31)) % end as u64) as usize
+    }
+
+    fn run(&mut self) -> Result<(), String> {
+        for _ in 0..STEPS {
+            self.now_ms += STEP_MS;
+            self.network.retain(|message| message.sent_ms + MESSAGE_LIFETIME_MS > self.now_ms);
+            let (node, client) = (self.below(NODES), self.below(self.clients.len()));
+            match self.below(100) {
+                0..10 => self.read(client),
+                10..30 if self.is_down && self.isolated == Some(node) => {}
+                10..30 => self.write(node, client)?,
+                30..42 => self.nodes[node].crash(),
+                42..58 => {
+                    self.send(node, self.nodes[node].copy.clone(), self.oracles[node].clone())
+                }
+                58..70 => self.deliver(),
+                70..84 => self.hand_off(node),
+                84 => {
+                    self.isolated = (self.below(2) == 0).then_some(node);
+                    self.is_down = self.below(2) == 0;
+                }
+                85..88 => self.check_merge_laws()?,
+                _ => self.retire(),
+            }
+            self.check_against_oracle(node)?;
+        }
+        self.heal()
+    }
+
+    fn has_oracle(&self) -> bool {
+        !matches!(self.workload, Workload::Mixed | Workload::NewestSessions)
+    }
+
+    fn is_counter(&self) -> bool {
+        matches!(self.workload, Workload::Counter | Workload::Windows)
+    }
+
+    /// The writes that make up the visible values.
+    fn visible(&self, object: &Object) -> Writes {
+        let values = values(object, self.now_ms).into_iter();
+        let numbers = values.map(|(text, _)| text.parse::<u128>().unwrap_or(u128::MAX));
+        match self.is_counter() {
+            true => {
+                numbers.flat_map(|sum| (0..128).filter(move |bit| sum >> bit & 1 == 1)).collect()
+            }
+            false => numbers.map(|write| write as usize).collect(),
+        }
+    }
+
+    /// Merges the copies of a random set of nodes. Also returns whether it includes every replica.
+    fn read_some(&mut self) -> (Object, Oracle, bool) {
+        let mask = self.below(1 << NODES) | self.below(1 << NODES);
+        let responds = |node: &usize| mask >> node & 1 == 1 && self.isolated != Some(*node);
+        let (mut object, mut oracle) = (Object::default(), Oracle::default());
+        for node in (0..NODES).filter(responds) {
+            object.merge(&self.nodes[node].copy);
+            oracle.merge(&self.oracles[node]);
+        }
+        (object, oracle, (0..REPLICAS).all(|node| responds(&node)))
+    }
+
+    fn read(&mut self, client: usize) {
+        let (object, ..) = self.read_some();
+        let context = object.context(Scope::VisibleAt(self.now_ms));
+        assert!(object.siblings().len() > 1 || text_length(&context) < 512, "{context:?}");
+        let saw = self.visible(&object);
+        self.clients[client] = Client { context, saw, retirements: self.retirements };
+    }
+
+    /// The next request, and the writes that it replaces.
+    fn request(&mut self, node: usize, client: usize) -> Option<(Intent, Writes)> {
+        let has_ttl = !matches!(self.workload, Workload::Siblings | Workload::Counter);
+        let ttl_ms = 200 + self.below(if self.is_counter() { 3000 } else { 400 }) as u64;
+        let ends_ms = has_ttl.then_some(self.now_ms + ttl_ms);
+        if self.below(4) > 0 {
+            self.read(client);
+        }
+        let Client { context, saw, retirements } = self.clients[client].clone();
+        let (choice, is_mixed) = (self.below(12), self.workload == Workload::Mixed);
+        let (mut intent, replaces) = match choice {
+            // A copy that has never met the replicas cannot tell that a context predates a fold.
+            0 if node >= REPLICAS && retirements < self.retirements && self.is_counter() => {
+                return None;
+            }
+            0 => (delete(&context), saw),
+            _ if self.is_counter() && self.writes >= ADDS_MAX => return None,
+            _ if self.is_counter() => (add(1 << self.writes, ends_ms), Writes::new()),
+            1..4 if has_ttl && node < REPLICAS => {
+                // Under the oracle a touch only extends, so that the longest expiry is also the last.
+                let ttl_ms = if self.has_oracle() { 2000 } else { ttl_ms };
+                (touch(self.now_ms + ttl_ms), Writes::new())
+            }
+            6.. if is_mixed => (add(1, ends_ms), Writes::new()),
+            4 => (put(&Seen::default(), &self.writes.to_string(), ends_ms), Writes::new()),
+            _ => (put(&context, &self.writes.to_string(), ends_ms), saw),
+        };
+        if self.workload == Workload::NewestSessions {
+            intent.record.rank = Some(Rank(self.now_ms + self.below(100) as u64));
+        }
+        Some((intent, replaces))
+    }
+
+    fn write(&mut self, node: usize, client: usize) -> Result<(), String> {
+        let Some((mut intent, replaces)) = self.request(node, client) else { return Ok(()) };
+        let (merged, mut oracle, is_complete) = match self.isolated == Some(node) {
+            true => Default::default(),
+            false => self.read_some(),
+        };
+        let is_complete = is_complete || self.bug == Some(Bug::TrustsOwnExpiry);
+        let coverage = if is_complete { ReadCoverage::All } else { ReadCoverage::Partial };
+        intent.read = Some(Box::new(ReplicaRead { merged, coverage }));
+        let done = match self.nodes[node].prepare(&intent, self.now_ms) {
+            Ok(done) => done,
+            Err(WriteRefused::StaleContext | WriteRefused::NotOneValue(_)) => return Ok(()),
+            Err(refused) => return Err(format!("a write was refused: {refused}")),
+        };
+        oracle.merge(&self.oracles[node]);
+        oracle.replaced.extend(&replaces);
+        self.replaced.extend(&replaces);
+        let mut saw = Writes::new();
+        match intent.action {
+            Action::Touch => saw = self.visible(&done.object),
+            _ if intent.record.value.is_none() => {}
+            _ => {
+                saw.insert(self.writes);
+                oracle.received.insert(self.writes);
+                self.writes += 1;
+            }
+        }
+        let ends_ms = match intent.action {
+            Action::Add(_) => values(&done.object, self.now_ms).last().and_then(|(_, at)| *at),
+            _ => intent.record.ends_ms,
+        };
+        saw.iter().for_each(|write| oracle.extend(*write, ends_ms.unwrap_or(u64::MAX)));
+        if intent.action != Action::Write {
+            saw = self.visible(&done.object);
+        }
+        self.send(node, done.object.clone(), oracle.clone());
+        if intent.action != Action::Touch && self.below(10) == 0 {
+            self.nodes[node].crash(); // after it sent the write, and before it synced it
+            return Ok(());
+        }
+        let context = done.context(&intent, self.now_ms);
+        self.clients[client] = Client { context, saw, retirements: self.retirements };
+        (self.nodes[node].copy, self.oracles[node]) = (done.object, oracle);
+        Ok(())
+    }
+
+    /// Sends a copy to a random replica, or as a hint to a fallback.
+    fn send(&mut self, from: usize, object: Object, oracle: Oracle) {
+        let to = if self.below(8) == 0 { self.below(NODES) } else { self.below(REPLICAS) };
+        // Only a replica's write or repair leaves a hint; a hint itself goes straight to a replica.
+        if self.isolated != Some(from)
+            && !object.clock().is_empty()
+            && (from < REPLICAS || to < REPLICAS)
+        {
+            self.network.push(Message { to, sent_ms: self.now_ms, object, oracle });
+        }
+    }
+
+    fn deliver(&mut self) {
+        if self.network.is_empty() {
+            return;
+        }
+        let index = self.below(self.network.len());
+        let Message { to, object, oracle, .. } = self.network.swap_remove(index);
+        if self.isolated != Some(to) {
+            self.nodes[to].receive(&object);
+            self.oracles[to].merge(&oracle);
+        }
+    }
+
+    fn copy(&mut self, from: usize, to: usize) {
+        let (object, oracle) = (self.nodes[from].copy.clone(), self.oracles[from].clone());
+        self.nodes[to].receive(&object);
+        self.oracles[to].merge(&oracle);
+    }
+
+    /// A fallback delivers its hint and drops it. A replica repairs another.
+    fn hand_off(&mut self, from: usize) {
+        let to = self.below(REPLICAS);
+        if self.isolated != Some(from) && self.isolated != Some(to) {
+            self.copy(from, to);
+            if from >= REPLICAS {
+                (self.nodes[from].copy, self.oracles[from]) = Default::default();
+            }
+        }
+    }
+
+    /// One round of the garbage collector on the first replica.
+    fn retire(&mut self) {
+        // Most of the time the cluster is given a moment to catch up, or it would rarely agree.
+        if self.below(4) > 0 {
+            (0..NODES).chain(0..REPLICAS).for_each(|node| self.hand_off(node));
+        }
+        self.nodes[0].copy.mark_for_retirement();
+        let Some(digest) = self.nodes[0].copy.retirement_digest() else { return };
+        let (replicas, fallbacks) = self.nodes.split_at(REPLICAS);
+        let is_agreed = (self.bug == Some(Bug::IgnoresReplicas)
+            || replicas.iter().all(|node| node.copy.retirement_digest() == Some(digest)))
+            && (self.bug == Some(Bug::IgnoresHints)
+                || fallbacks.iter().all(|node| node.copy.clock().is_empty()));
+        let since_ms =
+            self.confirmed.filter(|(it, _)| *it == digest).map_or(self.now_ms, |it| it.1);
+        self.confirmed = is_agreed.then_some((digest, since_ms));
+        if is_agreed && (self.now_ms >= since_ms + GRACE_MS || self.bug == Some(Bug::NoGracePeriod))
+        {
+            assert!(self.nodes[0].copy.complete_retirement(digest));
+            self.retirements += 1;
+        }
+    }
+
+    fn check_against_oracle(&self, node: usize) -> Result<(), String> {
+        if !self.has_oracle() {
+            return Ok(());
+        }
+        let (oracle, visible) = (&self.oracles[node], self.visible(&self.nodes[node].copy));
+        let is_live = |write: &&usize| {
+            !self.replaced.contains(write) && oracle.lasts_until[write] > self.now_ms + STEP_MS
+        };
+        if let Some(write) = oracle.received.iter().filter(is_live).find(|it| !visible.contains(it))
+        {
+            return Err(format!("node {node} lost write {write} at {} ms", self.now_ms));
+        }
+        if let Some(write) = visible.intersection(&oracle.replaced).next() {
+            return Err(format!("node {node} resurrected write {write} at {} ms", self.now_ms));
+        }
+        match visible.difference(&oracle.received).next() {
+            Some(write) => Err(format!("node {node} shows {write}, which it did not receive")),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks the laws on three objects that exist at the same time.
+    fn check_merge_laws(&mut self) -> Result<(), String> {
+        let count = NODES + self.network.len();
+        let [a, b, c] = [(); 3].map(|()| self.below(count)).map(|index| match index {
+            ..NODES => &self.nodes[index].copy,
+            _ => &self.network[index - NODES].object,
+        });
+        let join = |a: &Object, b: &Object| {
+            let mut joined = a.clone().with_mine(None);
+            let has_changed = joined.merge(b);
+            assert_eq!(has_changed, !joined.agrees_with(a));
+            assert_eq!(joined.encode().len(), joined.encoded_len());
+            joined
+        };
+        let ab = join(a, b);
+        let laws = [
+            ("commutative", ab == join(b, a)),
+            ("associative", join(&ab, c) == join(a, &join(b, c))),
+            ("idempotent", join(&ab, &ab) == ab && join(&ab, a) == ab),
+        ];
+        match laws.iter().find(|(_, holds)| !holds) {
+            Some((law, _)) if self.bug.is_none() => Err(format!("not {law}:\n{a:?}\n{b:?}\n{c:?}")),
+            _ => Ok(()),
+        }
+    }
+
+    fn heal(&mut self) -> Result<(), String> {
+        self.isolated = None;
+        while !self.network.is_empty() {
+            self.deliver();
+        }
+        (REPLICAS..NODES).for_each(|node| self.hand_off(node));
+        for _ in 0..8 {
+            (1..REPLICAS).for_each(|node| self.copy(node, 0));
+            (1..REPLICAS).for_each(|node| self.copy(0, node));
+            self.check_against_oracle(0)?;
+            let copy = &self.nodes[0].copy;
+            if !self.nodes[..REPLICAS].iter().all(|node| node.copy.encode() == copy.encode()) {
+                return Err("the replicas did not converge".into());
+            }
+            self.now_ms += GRACE_MS;
+            self.retire();
+        }
+        let copy = &self.nodes[0].copy;
+        let entries = copy.clock().len().max(copy.metadata().shard_count());
+        match entries <= RETIRE_ABOVE + copy.siblings().len() {
+            true => Ok(()),
+            false => Err(format!("{entries} entries remain: {copy:?}")),
+        }
+    }
+}
+
+/// `KVD_SIM_SEEDS` selects a longer run.
+fn seeds() -> std::ops::Range<u64> {
+    0..std::env::var("KVD_SIM_SEEDS").map_or(20, |count| count.parse().unwrap())
+}
+
+#[test]
+fn nothing_is_lost_or_resurrected_and_the_merge_laws_hold() {
+    use Workload::{Counter, Mixed, NewestSessions, Sessions, Siblings, Windows};
+    for workload in [Siblings, Sessions, NewestSessions, Counter, Windows, Mixed] {
+        let mut retirements = 0;
+        for seed in seeds() {
+            let mut simulation = Simulation::new(seed, workload, None);
+            simulation.run().unwrap_or_else(|why| panic!("{workload:?}, seed {seed}: {why}"));
+            retirements += simulation.retirements;
+        }
+        println!("{workload:?}: {retirements} retirements");
+        assert!(workload == NewestSessions || retirements >= seeds().end, "{workload:?}");
+    }
+}
+
+#[test]
+fn each_safety_rule_is_needed() {
+    // Each search starts at a seed that is known to expose the bug.
+    for (bug, workload, first) in [
+        (Bug::IgnoresReplicas, Workload::Siblings, 6),
+        (Bug::IgnoresReplicas, Workload::Counter, 6),
+        (Bug::IgnoresHints, Workload::Siblings, 50),
+        (Bug::IgnoresHints, Workload::Counter, 50),
+        (Bug::NoGracePeriod, Workload::Siblings, 0),
+        (Bug::NoGracePeriod, Workload::Counter, 0),
+        (Bug::TrustsOwnExpiry, Workload::Sessions, 55),
+    ] {
+        let fails = |seed| Simulation::new(seed, workload, Some(bug)).run().is_err();
+        assert!((first..first + 200).any(fails), "{bug:?} was not detected in {workload:?}");
+    }
+}

@@ -1,0 +1,159 @@
+//! Copies that move while requests go on, layouts that change on both sides of splits: a simulated
+//! cluster around the code that decides. No strict get may miss what was acknowledged before it,
+//! nothing may be lost, and once all is healed it has to come to an end.
+//!
+//! A run is a seed. `KVD_SIM_RUNS=…` has so many made of strict keyspaces and as many of linearizable
+//! ones, `KVD_SIM_SEED=…` replays one and says what happened in it. Most is gained in a release build:
+//! `cargo test --release -p kvd-core --test simulation transitions`.
+
+use crate::cluster::{Bug, Counts, Setting, first_layout, run};
+use kvd_core::placement::history::History;
+use std::sync::Arc;
+use std::time::Instant;
+
+const SETTINGS: [Setting; 6] = [
+    Setting { n: 3, w: 2, r: 2, members: 5, agrees: false },
+    Setting { n: 3, w: 3, r: 1, members: 5, agrees: false },
+    Setting { n: 3, w: 1, r: 3, members: 5, agrees: false },
+    Setting { n: 5, w: 3, r: 3, members: 5, agrees: false },
+    Setting { n: 2, w: 2, r: 1, members: 5, agrees: false },
+    // Of one copy each, a fifth node has the ring cut finer.
+    Setting { n: 1, w: 1, r: 1, members: 4, agrees: false },
+];
+
+/// Linearizable keyspaces.
+const REGISTERS: [Setting; 3] = [
+    Setting { n: 3, w: 2, r: 2, members: 5, agrees: true },
+    Setting { n: 5, w: 3, r: 3, members: 5, agrees: true },
+    Setting { n: 2, w: 2, r: 2, members: 4, agrees: true },
+];
+
+/// Runs of all settings together: many in a build that is quick.
+const RUNS: u64 = if cfg!(debug_assertions) { 1_500 } else { 100_000 };
+
+/// Runs of a setting within which a planted bug has to be caught: the rarest is by one in thousands.
+const BUG_RUNS: u64 = 20_000;
+
+/// Every planted bug, with the setting and the seed that caught it last: so that is quick to see again.
+/// Whatever changes what a seed does makes the test search anew, and name another.
+const BUGS: [(Bug, usize, u64); 7] = [
+    (Bug::ReadBeforeSync, 4, 16),
+    (Bug::WriteOnlyNew, 4, 2),
+    (Bug::NoClose, 4, 3),
+    (Bug::DropBeforeRefusing, 4, 1465),
+    (Bug::StaleAccepted, 4, 12_702),
+    (Bug::SloppyCounted, 4, 3),
+    (Bug::LevelWithEnough, 4, 535),
+];
+
+/// The same of linearizable keyspaces.
+const REGISTER_BUGS: [(Bug, usize, u64); 2] =
+    [(Bug::WriteOnlyNew, 0, 38), (Bug::ForgetfulVote, 0, 5899)];
+
+fn from_environment(name: &str) -> Option<u64> {
+    std::env::var(name).ok().map(|text| text.parse().unwrap())
+}
+
+/// The seeds to run.
+fn seeds(setting: Setting) -> std::ops::Range<u64> {
+    let of_its_kind = if setting.agrees { REGISTERS.len() } else { SETTINGS.len() } as u64;
+    let runs = RUNS / SETTINGS.len() as u64;
+    match from_environment("KVD_SIM_SEED") {
+        Some(seed) => seed..seed + 1,
+        None => 0..from_environment("KVD_SIM_RUNS").map_or(runs, |all| all.div_ceil(of_its_kind)),
+    }
+}
+
+fn holds_up(setting: Setting) {
+    let first = Arc::new(History::new(first_layout(setting)));
+    let (begun, mut counts, seeds) = (Instant::now(), Counts::default(), seeds(setting));
+    let runs = seeds.end - seeds.start;
+    for seed in seeds {
+        match run(&first, seed, None, false).0 {
+            Ok(more) => counts.add(&more),
+            Err(failure) => {
+                let (_, trace) = run(&first, seed, None, true);
+                panic!("{setting:?}: KVD_SIM_SEED={seed}: {failure:?}\n{}", trace.join("\n"));
+            }
+        }
+    }
+    println!("{setting:?}: {runs} runs in {:?}: {counts:?}", begun.elapsed());
+    assert!(runs < 100 || counts.read_moving > runs && counts.given_up > runs / 10);
+}
+
+#[test]
+fn n3_w2_r2_holds_up() {
+    holds_up(SETTINGS[0]);
+}
+
+#[test]
+fn n3_w3_r1_holds_up() {
+    holds_up(SETTINGS[1]);
+}
+
+#[test]
+fn n3_w1_r3_holds_up() {
+    holds_up(SETTINGS[2]);
+}
+
+#[test]
+fn n5_w3_r3_holds_up() {
+    holds_up(SETTINGS[3]);
+}
+
+#[test]
+fn n2_w2_r1_holds_up() {
+    holds_up(SETTINGS[4]);
+}
+
+#[test]
+fn n1_w1_r1_holds_up() {
+    holds_up(SETTINGS[5]);
+}
+
+#[test]
+fn registers_of_3_hold_up() {
+    holds_up(REGISTERS[0]);
+}
+
+#[test]
+fn registers_of_5_hold_up() {
+    holds_up(REGISTERS[1]);
+}
+
+#[test]
+fn registers_of_2_hold_up() {
+    holds_up(REGISTERS[2]);
+}
+
+/// Were it not so, the others would prove nothing. With R=1 a read has nothing to hide behind: these
+/// settings come first.
+#[test]
+fn every_planted_bug_is_caught() {
+    are_caught(&BUGS, [4, 1, 0, 2, 3].map(|at| (at, SETTINGS[at])));
+}
+
+#[test]
+fn every_planted_bug_of_registers_is_caught() {
+    are_caught(&REGISTER_BUGS, [0, 1, 2].map(|at| (at, REGISTERS[at])));
+}
+
+fn are_caught<const N: usize>(bugs: &[(Bug, usize, u64)], settings: [(usize, Setting); N]) {
+    let firsts = settings.map(|(at, setting)| (at, Arc::new(History::new(first_layout(setting)))));
+    let mut missed = Vec::new();
+    for (bug, setting, seed) in bugs.iter().copied() {
+        let fails = |first: &Arc<History>, seed| run(first, seed, Some(bug), false).0.is_err();
+        let known = firsts.iter().find(|(at, _)| *at == setting);
+        if known.is_some_and(|(_, first)| fails(first, seed)) {
+            continue;
+        }
+        let caught = firsts.iter().find_map(|(at, first)| {
+            (0..BUG_RUNS).find(|seed| fails(first, *seed)).map(|seed| (*at, seed))
+        });
+        println!("{bug:?} is caught by another setting and seed now: {caught:?}");
+        if caught.is_none() {
+            missed.push(bug);
+        }
+    }
+    assert!(missed.is_empty(), "not caught: {missed:?}");
+}

@@ -1,0 +1,35 @@
+//! A node that takes no client requests, and stays a replica.
+
+use kvd_cluster::node::{Node, deadline};
+use kvd_net::errors::{self, Failure};
+use kvd_runtime::clock;
+use proto::v1::{DrainCall, DrainReply, DrainRequest, Level, answer, call};
+use std::sync::Arc;
+
+/// Has a node take no client requests, or take them again.
+pub async fn drain(node: &Arc<Node>, request: DrainRequest) -> Result<DrainReply, Failure> {
+    let cluster = node.cluster()?;
+    // One that leaves can be drained too.
+    let members = cluster.history.members();
+    let member = members.iter().find(|member| member.name == request.node);
+    let member = member.ok_or_else(|| errors::node_unknown(&request.node))?;
+    let ask = DrainCall { on: request.on };
+    let Some(peer) = cluster.peers.get(&member.uid) else { return Ok(drain_here(node, ask)) };
+    match peer.call(call::Body::Drain(ask), 0, deadline(clock::now(), 0)).await {
+        Ok(answer::Body::Drain(reply)) => Ok(reply),
+        Ok(_) => Err(errors::internal("a node answered something else")),
+        Err(error) => Err(errors::node_unreachable(&request.node, &error.text())),
+    }
+}
+
+/// The same of this node.
+pub fn drain_here(node: &Node, ask: DrainCall) -> DrainReply {
+    if node.intake.set_drained(ask.on.then(|| node.name())) {
+        let text = match ask.on {
+            true => "drained: it takes no client requests, and stays a replica",
+            false => "takes client requests again",
+        };
+        node.events.add(Level::Ok, text.to_owned());
+    }
+    DrainReply { requests: node.intake.under_way() }
+}

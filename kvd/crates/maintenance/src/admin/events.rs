@@ -1,0 +1,32 @@
+//! What happened lately, as every node saw it.
+
+use kvd_cluster::node::{Node, survey};
+use kvd_net::errors::Failure;
+use proto::v1::{EventsCall, EventsReply, EventsRequest, NodeEvents, answer, call};
+use std::sync::Arc;
+
+/// What every node remembers, or one.
+pub async fn everywhere(node: &Arc<Node>, request: EventsRequest) -> Result<EventsReply, Failure> {
+    let ask = EventsCall { since_ms: request.since_ms };
+    let understand = |answer| match answer {
+        answer::Body::Events(events) => Some(events),
+        _ => None,
+    };
+    // A blank node can be asked for its own.
+    if node.cluster().is_err() && request.node.is_empty() {
+        return Ok(EventsReply { nodes: vec![here(node, ask)] });
+    }
+    let body = call::Body::Events(ask);
+    let answers = survey::ask(node, &request.node, body, || here(node, ask), understand).await?;
+    let events = |(node, outcome): (String, Result<NodeEvents, String>)| {
+        outcome.unwrap_or_else(|error| NodeEvents { node, error, ..Default::default() })
+    };
+    Ok(EventsReply { nodes: answers.into_iter().map(events).collect() })
+}
+
+/// What this node remembers.
+pub fn here(node: &Node, ask: EventsCall) -> NodeEvents {
+    let mut events = node.events.since(0);
+    events.retain(|event| event.at_ms >= ask.since_ms);
+    NodeEvents { node: node.name(), events, error: String::new() }
+}

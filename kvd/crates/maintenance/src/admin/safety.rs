@@ -1,0 +1,85 @@
+//! Which node may be stopped, and what other quorums would mean.
+
+use kvd_cluster::node::wire::{count_from_wire, layout_ref, mode_from_wire, mode_to_wire};
+use kvd_cluster::node::{Node, presence};
+use kvd_core::health::availability::Present;
+use kvd_core::health::safety::{meaning, without_each};
+use kvd_core::placement::history::History;
+use kvd_core::placement::layout::{Change, Keyspace, Mode};
+use kvd_net::errors::{self, Failure};
+use proto::v1::{GetSafetyRequest, NodeSafety, QuorumMeaning, SafetyReply};
+
+/// Which nodes may be stopped, and what other values would mean for a keyspace.
+pub fn everything(node: &Node, request: &GetSafetyRequest) -> Result<SafetyReply, Failure> {
+    let cluster = node.cluster()?;
+    let history = &cluster.history;
+    let present = presence::present(node, &cluster, presence::up(node, &cluster));
+    let without = without_each(history, &present);
+    let members = history.members();
+    let nodes = members.iter().map(|member| match without.get(&member.uid) {
+        Some(safety) => NodeSafety {
+            node: member.name.clone(),
+            safe: safety.is_safe(),
+            down: false,
+            partitions: safety.partitions,
+            keyspaces: safety.keyspaces.iter().cloned().collect(),
+        },
+        None => NodeSafety { node: member.name.clone(), down: true, ..NodeSafety::default() },
+    });
+    let mut nodes: Vec<NodeSafety> = nodes.collect();
+    nodes.sort_by(|a, b| a.node.cmp(&b.node));
+    let (mut now, mut then) = (None, None);
+    if !request.keyspace.is_empty() {
+        let keyspace = cluster.keyspace(&request.keyspace)?;
+        let other = otherwise(keyspace, request)?;
+        now = Some(in_words(history, keyspace, &present)?);
+        then = Some(in_words(history, &other, &present)?);
+    }
+    Ok(SafetyReply {
+        viewpoint: node.name(),
+        layout: Some(layout_ref(&cluster.layout)),
+        nodes,
+        now,
+        then,
+        partitions: 1 << history.bits(),
+    })
+}
+
+fn otherwise(keyspace: &Keyspace, request: &GetSafetyRequest) -> Result<Keyspace, Failure> {
+    let mode = mode_from_wire(request.mode, keyspace.mode);
+    let [n, r, w] = [(request.n, keyspace.n), (request.r, keyspace.r), (request.w, keyspace.w)]
+        .map(|(asked, now)| count_from_wire(asked, now));
+    let other = Keyspace { n, r, w, mode, ..keyspace.clone() };
+    other.check().map_err(|error| errors::argument("that cannot be", error.to_string()))?;
+    Ok(other)
+}
+
+fn in_words(
+    history: &History,
+    keyspace: &Keyspace,
+    present: &Present,
+) -> Result<QuorumMeaning, Failure> {
+    let head = history.head();
+    let has_its_n = head.keyspace_by_id(keyspace.id()).is_some_and(|it| it.n == keyspace.n);
+    let meaning = match has_its_n {
+        true => meaning(history, keyspace, present),
+        // Where the copies of another N would be is for a plan to say.
+        false => {
+            let planned = head.changed(&[Change::SetKeyspace(keyspace.clone())], Vec::new(), None);
+            let planned =
+                planned.map_err(|error| errors::argument("that cannot be", error.to_string()))?;
+            meaning(&History::new(planned), keyspace, present)
+        }
+    };
+    Ok(QuorumMeaning {
+        n: keyspace.n.into(),
+        r: keyspace.r.into(),
+        w: keyspace.w.into(),
+        mode: mode_to_wire(keyspace.mode).into(),
+        gets_fail: meaning.gets_fail,
+        puts_fail: meaning.puts_fail,
+        gets_survive: meaning.gets_survive.into(),
+        puts_survive: meaning.puts_survive.into(),
+        overlaps: keyspace.r + keyspace.w > keyspace.n && keyspace.mode == Mode::Strict,
+    })
+}

@@ -1,0 +1,48 @@
+//! What a node says of itself, to the others with every beat and to whoever asks.
+
+use crate::admin::hot;
+use crate::rebalance::Moves;
+use crate::repair::partitions::wire_totals;
+use crate::repair::scheduler::Repair;
+use proto::histogram;
+use proto::v1::NodeStats;
+
+/// How this node is.
+pub fn status(moves: &Moves, repair: &Repair) -> NodeStats {
+    let node = &moves.node;
+    let facts = node.store.facts();
+    let (stats, disk) = (&node.stats, node.store.room());
+    let cluster = node.cluster().ok();
+    let is_linked = |uid| {
+        let peer = cluster.as_ref().and_then(|cluster| cluster.peers.get(&uid));
+        peer.is_some_and(|peer| peer.is_usable())
+    };
+    NodeStats {
+        gets: stats.gets.get(),
+        puts: stats.puts.get(),
+        deletes: stats.deletes.get(),
+        failures: stats.failures.get(),
+        read_repairs: stats.read_repairs.get(),
+        siblings_seen: stats.siblings_seen.get(),
+        get_latency: Some(histogram::sparse(&stats.get_latency.dense())),
+        put_latency: Some(histogram::sparse(&stats.put_latency.dense())),
+        keys: facts.keys,
+        data_bytes: facts.data_bytes,
+        disk_total_bytes: disk.usable_bytes(),
+        disk_free_bytes: disk.free_bytes,
+        started_at_ms: node.started_at_ms,
+        bad_records: facts.bad_records,
+        hints: wire_totals(node, node.store.hint_totals()),
+        checks: repair.checks(),
+        lost_data: !node.vote.is_given(),
+        opinions: node.opinions.to_wire(is_linked),
+        disk_full: node.intake.is_disk_full(),
+        incarnation: node.store.incarnation().to_bytes().to_vec().into(),
+        log_position: node.store.log_position(),
+        draining: node.intake.is_closed(),
+        stopping: node.intake.is_stopping(),
+        fetched: moves.fetched(),
+        stuck: moves.stands_still(),
+        hot: cluster.as_ref().map(|cluster| hot::told(cluster)),
+    }
+}

@@ -1,0 +1,411 @@
+//! The cluster as this node sees it: what kvctl and kvtop show.
+
+use crate::change::ops;
+use crate::repair::partitions::told;
+use kvd_cluster::node::liveness::state_to_wire;
+use kvd_cluster::node::peer::Peer;
+use kvd_cluster::node::wire::{keyspace_to_wire, layout_ref, version};
+use kvd_cluster::node::{Cluster, Node, presence};
+use kvd_core::health::availability::{self, Nodes, Present};
+use kvd_core::health::lag::{self, Lag, Told};
+use kvd_core::health::safety::copies;
+use kvd_core::health::summary::{self, Level, Margins, Members, Missing};
+use kvd_core::id::Uid;
+use kvd_core::membership::liveness::State;
+use kvd_core::placement::layout::{Keyspace, Layout, Member};
+use kvd_runtime::clock;
+use proto::v1::{
+    self, ClusterView, KeyspaceView, LayoutView, Membership, NodeState, NodeStats, NodeView,
+    OpSummary, SeenBy, Verdict,
+};
+use std::collections::BTreeSet;
+
+/// The keyspace whose copies stand for the ring where one is shown.
+const SHOWN: &str = "default";
+
+/// The cluster, with the events after `events_since`.
+pub fn cluster_view(node: &Node, events_since: u64) -> ClusterView {
+    let Ok(cluster) = node.cluster() else {
+        return blank_view(node, events_since);
+    };
+    let layout = &cluster.layout;
+    let shown = layout.keyspace(SHOWN).expect("every layout has the default keyspace");
+    let mut nodes = node_views(node, &cluster, shown.n);
+    nodes.sort_by(|a, b| a.name.cmp(&b.name));
+    let up = nodes.iter().filter(|n| n.state() == NodeState::Up);
+    let up: BTreeSet<Uid> = up.filter_map(|n| Uid::from_slice(&n.uid)).collect();
+    let present = presence::present(node, &cluster, up);
+    let ours = layout_ref(layout);
+    let agreed =
+        nodes.iter().filter(|n| n.state() == NodeState::Up && n.layout.as_ref() == Some(&ours));
+    let seen = Nodes::new(&present);
+    let of_keyspace = |keyspace| {
+        let partitions = availability::partitions(&cluster.history, keyspace);
+        let services = partitions.map(|partition| partition.service(&seen));
+        (keyspace, summary::margins(keyspace, services))
+    };
+    let keyspaces: Vec<(&Keyspace, Margins)> =
+        layout.keyspaces().values().map(of_keyspace).collect();
+    let members = members(&nodes, &present);
+    let stuck = nodes.iter().filter_map(|n| n.stats.as_ref()?.stuck.as_ref());
+    let ops = ops::summaries(node, &cluster, stuck.min_by_key(|stuck| stuck.since_ms));
+    let verdict = summary::verdict(&members, &keyspaces);
+    ClusterView {
+        name: layout.cluster_name().to_owned(),
+        id: cluster.id.to_bytes().to_vec().into(),
+        viewpoint: cluster.name_of(node.uid),
+        observed_at_ms: clock::now_ms(),
+        layout_agreed: agreed.count() as u32,
+        layout: Some(ours),
+        verdict: Some(with_hot(with_stuck(wire_verdict(verdict), &ops), &nodes)),
+        live_copies: copies(&cluster.history, shown, &present.up).into(),
+        keyspaces: keyspace_views(&keyspaces),
+        nodes,
+        events: node.events.since(events_since),
+        version: version(),
+        ops,
+        partition_bits: layout.partition_bits(),
+        asked: false,
+        protocol_level: node.features.usable().0,
+    }
+}
+
+/// The whole layout.
+pub fn layout_view(cluster: &Cluster) -> LayoutView {
+    let layout = &cluster.layout;
+    let member = |m: &Member| v1::Member {
+        uid: m.uid.to_bytes().to_vec().into(),
+        name: m.name.clone(),
+        address: m.address.clone(),
+        zone: m.zone.clone(),
+        weight: m.weight,
+    };
+    let table = |n: u8| v1::Table {
+        n: n.into(),
+        slots: (0..layout.partitions())
+            .flat_map(|p| layout.row(n, p))
+            .map(|slot| u32::from(*slot))
+            .collect(),
+    };
+    LayoutView {
+        layout: Some(layout_ref(layout)),
+        parents: layout.parents().iter().map(|id| id.to_bytes().to_vec().into()).collect(),
+        cluster_name: layout.cluster_name().to_owned(),
+        cluster_id: cluster.id.to_bytes().to_vec().into(),
+        partition_bits: layout.partition_bits(),
+        members: layout.members().iter().map(member).collect(),
+        keyspaces: layout.keyspaces().values().map(keyspace_to_wire).collect(),
+        tables: layout.tables().keys().map(|n| table(*n)).collect(),
+        spread: layout.spread().into(),
+    }
+}
+
+fn blank_view(node: &Node, events_since: u64) -> ClusterView {
+    ClusterView {
+        viewpoint: node.address.clone(),
+        observed_at_ms: clock::now_ms(),
+        verdict: Some(Verdict {
+            level: v1::Level::Degraded.into(),
+            headline: "this node has not been given a cluster".into(),
+            impact: "it serves nothing".into(),
+            next: proto::shell::INIT.into(),
+        }),
+        events: node.events.since(events_since),
+        version: version(),
+        ..Default::default()
+    }
+}
+
+fn node_views(node: &Node, cluster: &Cluster, n: u8) -> Vec<NodeView> {
+    let layout = &cluster.layout;
+    let (copies, fair) = (layout.copies(n), layout.fair_ratio(n));
+    let all = f64::from(layout.partitions()) * f64::from(n);
+    let heard = all_heard(node, cluster);
+    let told = all_told(&heard);
+    // Who leaves holds nothing of the newest layout.
+    let fair = fair.into_iter().map(|fair| fair.num as f64 / fair.den as f64);
+    let placed = copies.into_iter().zip(fair).chain(std::iter::repeat((0, 0.0)));
+    parties(cluster)
+        .iter()
+        .zip(placed)
+        .map(|(member, (copies, fair))| {
+            let placed = NodeView {
+                name: member.name.clone(),
+                uid: member.uid.to_bytes().to_vec().into(),
+                address: member.address.clone(),
+                zone: member.zone.clone(),
+                weight: member.weight,
+                share_ratio: f64::from(copies) / all,
+                fair_ratio: fair / all,
+                copies,
+                ..Default::default()
+            };
+            let view = match cluster.peers.get(&member.uid) {
+                None => own_view(node, cluster, placed),
+                Some(peer) => peer_view(node, cluster, peer, placed),
+            };
+            let lag = Some(wire_lag(lag::reckon(member.uid, &told)));
+            let draining = view.stats.as_ref().is_some_and(|stats| stats.draining);
+            let membership = membership_of(cluster, member.uid).into();
+            let seen_by = seen_by(member.uid, &heard);
+            NodeView { lag, seen_by, membership, draining, ..view }
+        })
+        .collect()
+}
+
+/// Everybody who has a part, the members first: of who leaves the newest layout says nothing.
+fn parties(cluster: &Cluster) -> Vec<Member> {
+    let layout = &cluster.layout;
+    let leaving = cluster.history.members().into_iter();
+    let leaving = leaving.filter(|member| layout.member(member.uid).is_none());
+    layout.members().iter().cloned().chain(leaving).collect()
+}
+
+fn membership_of(cluster: &Cluster, uid: Uid) -> Membership {
+    let is_in = |layout: &Layout| layout.member(uid).is_some();
+    match () {
+        () if !is_in(&cluster.layout) => Membership::Leaving,
+        () if cluster.history.layouts().iter().all(|layout| is_in(layout)) => Membership::Member,
+        () => Membership::Joining,
+    }
+}
+
+/// A member, and what it last said of itself and when, if that was lately.
+type Heard = (Uid, String, Option<(NodeStats, u64)>);
+
+fn all_heard(node: &Node, cluster: &Cluster) -> Vec<Heard> {
+    let members = parties(cluster).into_iter();
+    let heard = members.map(|member| {
+        let stats = match cluster.peers.get(&member.uid) {
+            None => Some((node.status(), clock::now_ms())),
+            Some(peer) => peer.stats(),
+        };
+        (member.uid, member.name, stats)
+    });
+    heard.collect()
+}
+
+/// What every member told lately of what others lack.
+fn all_told(heard: &[Heard]) -> Vec<(Uid, String, Option<Told>)> {
+    let of = |(uid, name, stats): &Heard| {
+        (*uid, name.clone(), stats.as_ref().map(|(it, at_ms)| told(&it.hints, &it.checks, *at_ms)))
+    };
+    heard.iter().map(of).collect()
+}
+
+fn wire_lag(lag: Lag) -> v1::Lag {
+    let Lag { since_ms, keys, bytes, more, unheard, checked_at_ms, differing } = lag;
+    let checked_at_ms = checked_at_ms.unwrap_or(0);
+    v1::Lag { since_ms, keys, bytes, more, unheard, checked_at_ms, differing }
+}
+
+/// What every other member says of `target`. One that was not heard lately does not agree with
+/// anybody: its word is unknown.
+fn seen_by(target: Uid, heard: &[Heard]) -> Vec<SeenBy> {
+    let others = heard.iter().filter(|(uid, ..)| *uid != target);
+    let say = |(_, name, stats): &Heard| {
+        let mut opinions = stats.iter().flat_map(|(stats, _)| &stats.opinions);
+        let opinion = opinions.find(|opinion| opinion.uid[..] == target.to_bytes());
+        let unknown = SeenBy { state: NodeState::Unknown.into(), ..Default::default() };
+        let said = opinion.map_or(unknown, |opinion| SeenBy {
+            state: opinion.state,
+            since_ms: opinion.since_ms,
+            linked: opinion.linked,
+            ..Default::default()
+        });
+        SeenBy { node: name.clone(), ..said }
+    };
+    let mut said: Vec<SeenBy> = others.map(say).collect();
+    said.sort_by(|a, b| a.node.cmp(&b.node));
+    said
+}
+
+fn own_view(node: &Node, cluster: &Cluster, placed: NodeView) -> NodeView {
+    NodeView {
+        state: NodeState::Up.into(),
+        since_ms: node.started_at_ms,
+        layout: Some(layout_ref(&cluster.layout)),
+        stats: Some(node.status()),
+        stats_at_ms: clock::now_ms(),
+        version: version(),
+        protocol_level: node.features.supported.0,
+        commit: proto::build::COMMIT.into(),
+        ..placed
+    }
+}
+
+fn peer_view(node: &Node, cluster: &Cluster, peer: &Peer, placed: NodeView) -> NodeView {
+    let health = peer.health();
+    let opinion = node.opinions.of(peer.uid);
+    let state = opinion.state.settled();
+    let why = match (state, opinion.linked) {
+        (State::Up, true) => String::new(),
+        (State::Up, false) => format!("{} has no link to it: {}", node.name(), health.why),
+        _ => health.why,
+    };
+    let (beat, stats_at_ms) = health.beat.unzip();
+    let beat = beat.unwrap_or_default();
+    let (protocol_level, version, commit) = match node.features.announcement(cluster, peer.uid) {
+        Some(announced) => (announced.level.0, announced.version, announced.commit),
+        None => (0, beat.version, beat.commit),
+    };
+    NodeView {
+        state: state_to_wire(state).into(),
+        since_ms: opinion.since_ms,
+        why,
+        layout: health.layout,
+        stats: beat.stats,
+        stats_at_ms: stats_at_ms.unwrap_or(0),
+        latency_us: peer.latency_us(),
+        version,
+        protocol_level,
+        commit,
+        ..placed
+    }
+}
+
+/// What the verdict goes by, in names.
+fn members(nodes: &[NodeView], present: &Present) -> Members {
+    let those = |is_so: &dyn Fn(Uid) -> bool| {
+        let up = nodes.iter().filter_map(|node| Some((node, Uid::from_slice(&node.uid)?)));
+        let up = up.filter(|(_, uid)| present.up.contains(uid) && is_so(*uid));
+        up.map(|(node, _)| node.name.clone()).collect()
+    };
+    Members {
+        count: nodes.len(),
+        missing: nodes.iter().filter(|n| n.state() != NodeState::Up).map(missing).collect(),
+        lost_data: those(&|uid| !present.voting.contains(&uid)),
+        full: those(&|uid| present.full.contains(&uid)),
+        drained: those(&|uid| present.drained.contains(&uid) && !is_going(nodes, uid)),
+    }
+}
+
+/// Whether a node takes no requests because it is on its way out: nobody is to undrain it.
+fn is_going(nodes: &[NodeView], uid: Uid) -> bool {
+    let node = nodes.iter().find(|node| node.uid[..] == uid.to_bytes());
+    node.is_some_and(|node| {
+        let is_stopping = node.stats.as_ref().is_some_and(|stats| stats.stopping);
+        is_stopping || node.membership() == Membership::Leaving
+    })
+}
+
+fn missing(view: &NodeView) -> Missing {
+    Missing {
+        name: view.name.clone(),
+        for_ms: clock::now_ms().saturating_sub(view.since_ms),
+        known: view.state() == NodeState::Down && view.stats.is_some(),
+    }
+}
+
+fn keyspace_views(keyspaces: &[(&Keyspace, Margins)]) -> Vec<KeyspaceView> {
+    let view = |(keyspace, margins): &(&Keyspace, Margins)| KeyspaceView {
+        keyspace: Some(keyspace_to_wire(keyspace)),
+        partitions: margins.partitions,
+        gets_fail: margins.gets_fail,
+        puts_fail: margins.puts_fail,
+        no_margin: margins.no_margin,
+        by_fallbacks: margins.by_fallbacks,
+        margin: Some(margins.least.1),
+        margin_partition: margins.least.0,
+    };
+    let mut views: Vec<KeyspaceView> = keyspaces.iter().map(view).collect();
+    views.sort_by(|a, b| {
+        a.keyspace.as_ref().map(|k| &k.name).cmp(&b.keyspace.as_ref().map(|k| &k.name))
+    });
+    views
+}
+
+/// An operation that stands still is nothing that is well, though all is served.
+fn with_stuck(mut verdict: Verdict, ops: &[OpSummary]) -> Verdict {
+    let Some(op) = ops.iter().find(|op| op.stuck.is_some()) else { return verdict };
+    verdict.headline += &format!("; {} stands still", op.id);
+    if verdict.level() == v1::Level::Ok {
+        verdict.set_level(v1::Level::Degraded);
+    }
+    if verdict.next.is_empty() {
+        verdict.next = format!("kvctl ops show {}", op.id);
+    }
+    verdict
+}
+
+/// Nor is a node whose requests are mostly for one group: more nodes would not help it.
+fn with_hot(mut verdict: Verdict, nodes: &[NodeView]) -> Verdict {
+    let up = nodes.iter().filter(|node| node.state() == NodeState::Up);
+    let mut hot = up.filter_map(|node| {
+        let hot = node.stats.as_ref()?.hot.as_ref()?;
+        Some((&node.name, hot.groups.first().filter(|_| hot.limits)?))
+    });
+    let Some((name, hot)) = hot.next() else { return verdict };
+    let what = if hot.is_group { "group" } else { "key" };
+    let percent = hot.share_ratio * 100.0;
+    verdict.headline += &format!(
+        "; {name} is busy with one {what} of {}: {percent:.0}% of its requests",
+        hot.keyspace
+    );
+    if verdict.level() == v1::Level::Ok {
+        verdict.set_level(v1::Level::Degraded);
+    }
+    if verdict.next.is_empty() {
+        verdict.next = "kvctl hot".into();
+    }
+    verdict
+}
+
+fn wire_verdict(verdict: summary::Verdict) -> Verdict {
+    let level = match verdict.level {
+        Level::Ok => v1::Level::Ok,
+        Level::Degraded => v1::Level::Degraded,
+        Level::Critical => v1::Level::Critical,
+    };
+    Verdict {
+        level: level.into(),
+        headline: verdict.headline,
+        impact: verdict.impact,
+        next: verdict.next,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_operation_that_stands_still_is_in_the_verdict() {
+        let ok = || Verdict {
+            level: v1::Level::Ok.into(),
+            headline: "all 4 nodes up".into(),
+            ..Verdict::default()
+        };
+        let op = |stuck| OpSummary { id: "op-1".into(), stuck, ..OpSummary::default() };
+        assert_eq!(with_stuck(ok(), &[op(None)]), ok());
+        let verdict = with_stuck(ok(), &[op(Some(v1::Stuck::default()))]);
+        assert_eq!(verdict.level(), v1::Level::Degraded);
+        assert_eq!(verdict.headline, "all 4 nodes up; op-1 stands still");
+        assert!(verdict.next.contains("kvctl ops show op-1"));
+    }
+    #[test]
+    fn a_group_that_limits_a_node_is_in_the_verdict() {
+        let ok = || Verdict { level: v1::Level::Ok.into(), ..Verdict::default() };
+        let group = v1::HotGroup {
+            keyspace: "events".into(),
+            name: "ann/".into(),
+            is_group: true,
+            share_ratio: 0.714,
+        };
+        let node = |state: NodeState, limits| NodeView {
+            name: "n3".into(),
+            state: state.into(),
+            stats: Some(NodeStats {
+                hot: Some(v1::Hot { groups: vec![group.clone()], limits, ..v1::Hot::default() }),
+                ..NodeStats::default()
+            }),
+            ..NodeView::default()
+        };
+        assert_eq!(with_hot(ok(), &[node(NodeState::Up, false)]), ok());
+        assert_eq!(with_hot(ok(), &[node(NodeState::Down, true)]), ok());
+        let verdict = with_hot(ok(), &[node(NodeState::Up, true)]);
+        assert_eq!(verdict.level(), v1::Level::Degraded);
+        let said = "; n3 is busy with one group of events: 71% of its requests";
+        assert_eq!((verdict.headline.as_str(), verdict.next.as_str()), (said, "kvctl hot"));
+    }
+}

@@ -1,0 +1,209 @@
+//! How much moves from one layout to another, and whether there is room for it.
+
+use kvd_cluster::membership::forming::Disk;
+use kvd_cluster::node::{Cluster, Node, survey};
+use kvd_core::id::{KeyspaceId, Uid};
+use kvd_core::placement::layout::Layout;
+use kvd_net::errors::{self, Failure};
+use proto::v1::{KeyspaceSize, NodeSizes, NodeStats, SizesCall, answer, call};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// Records take so many times their bytes on a disk, at most: pages of the database are not full, and some
+/// are free.
+const ON_DISK_MAX: f64 = 2.5;
+
+/// What is known of how much there is.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Sizes {
+    /// Bytes of one copy of everything in a keyspace, about.
+    rings: BTreeMap<KeyspaceId, u64>,
+    /// Bytes of each node's disk, and of those, used.
+    pub disks: BTreeMap<Uid, Disk>,
+    /// How many times their bytes records take on the disks there are; 0: not known.
+    on_disk: f64,
+}
+
+impl Sizes {
+    /// Has every node say how much it holds. Who does not answer is left out.
+    pub(super) async fn ask(node: &Arc<Node>, cluster: &Cluster) -> Self {
+        let understand = |answer| match answer {
+            answer::Body::Sizes(sizes) => Some(sizes),
+            _ => None,
+        };
+        let body = call::Body::Sizes(SizesCall {});
+        let own = here(node).await;
+        let told = survey::ask_parties(node, cluster, body, || own.clone(), understand).await;
+        let told = told.into_iter().filter_map(|(name, sizes)| {
+            Some((cluster.layout.member_named(&name)?.uid, sizes.ok()?))
+        });
+        let told: Vec<(Uid, NodeSizes)> = told.collect();
+        let others = cluster.peers.values().filter_map(|peer| Some((peer.uid, peer.stats()?.0)));
+        let stats: BTreeMap<Uid, NodeStats> = others.chain([(node.uid, node.status())]).collect();
+        let disks = stats.iter().map(|(uid, stats)| {
+            let used = stats.disk_total_bytes.saturating_sub(stats.disk_free_bytes);
+            (*uid, (stats.disk_total_bytes, used))
+        });
+        let of_both = told.iter().filter_map(|(uid, sizes)| Some((sizes, stats.get(uid)?)));
+        let (records, files) = of_both.fold((0, 0), |(records, files), (sizes, stats)| {
+            let held: u64 = sizes.keyspaces.iter().map(|keyspace| keyspace.bytes).sum();
+            (records + held, files + stats.data_bytes)
+        });
+        let on_disk = if records == 0 { 0.0 } else { files as f64 / records as f64 };
+        Self { rings: rings(&cluster.layout, &told), disks: disks.collect(), on_disk }
+    }
+
+    /// And the disks of nodes that come.
+    pub(super) fn with_newcomers(mut self, disks: &BTreeMap<Uid, Disk>) -> Self {
+        self.disks.extend(disks);
+        self
+    }
+
+    /// Bytes of records that a member holds by a layout.
+    pub(super) fn held_by(&self, uid: Uid, layout: &Layout) -> u64 {
+        let Some(slot) = layout.slot(uid) else { return 0 };
+        let of_keyspace = |(id, bytes): (&KeyspaceId, &u64)| {
+            let n = layout.keyspace_by_id(*id)?.n;
+            let copies = layout.copies(n)[usize::from(slot)];
+            Some(part(*bytes, copies, layout.partition_bits()))
+        };
+        self.rings.iter().filter_map(of_keyspace).sum()
+    }
+
+    /// What records of so many bytes take on a disk.
+    pub(super) fn on_disk(&self, bytes: u64) -> u64 {
+        let times = if self.on_disk == 0.0 { ON_DISK_MAX } else { self.on_disk };
+        (bytes as f64 * times.clamp(1.0, ON_DISK_MAX)) as u64
+    }
+}
+
+/// So many of 2^`bits` partitions.
+fn part(ring: u64, partitions: u32, bits: u32) -> u64 {
+    ((u128::from(ring) * u128::from(partitions)) >> bits) as u64
+}
+
+/// One copy of everything, by what members hold of it and how many copies that is.
+fn rings(layout: &Layout, told: &[(Uid, NodeSizes)]) -> BTreeMap<KeyspaceId, u64> {
+    let mut rings = BTreeMap::new();
+    for (id, keyspace) in layout.keyspaces() {
+        let copies = layout.copies(keyspace.n);
+        let (mut bytes, mut held) = (0_u128, 0_u128);
+        for (uid, sizes) in told {
+            let Some(slot) = layout.slot(*uid) else { continue };
+            let mut of_it = sizes.keyspaces.iter().filter(|it| it.keyspace == id.0);
+            bytes += u128::from(of_it.next().map_or(0, |it| it.bytes));
+            held += u128::from(copies[usize::from(slot)]);
+        }
+        rings.insert(*id, ((bytes << layout.partition_bits()) / held.max(1)) as u64);
+    }
+    rings
+}
+
+/// How much this node holds.
+pub async fn here(node: &Node) -> NodeSizes {
+    let store = node.store.clone();
+    let sizes = tokio::task::spawn_blocking(move || store.sizes()).await;
+    // A store that has stopped holds nothing any more.
+    let sizes = sizes.ok().and_then(Result::ok).unwrap_or_default();
+    let keyspaces = sizes.into_iter().map(|(id, bytes)| KeyspaceSize { keyspace: id.0, bytes });
+    NodeSizes { keyspaces: keyspaces.collect() }
+}
+
+/// What differs between two layouts.
+#[derive(Debug, Default)]
+pub(super) struct Moved {
+    /// Copies that each node gets.
+    pub arriving: BTreeMap<Uid, u32>,
+    /// And how many bytes that is, about.
+    pub bytes: BTreeMap<Uid, u64>,
+    /// Partitions of keyspaces whose replicas or quorums change.
+    pub transitions: u64,
+}
+
+impl Moved {
+    /// From one layout to the next.
+    pub(super) fn between(before: &Layout, after: &Layout, sizes: &Sizes) -> Self {
+        let mut moved = Self::default();
+        let bits = before.partition_bits().max(after.partition_bits());
+        let row = |layout: &Layout, n: u8, partition: u32| -> BTreeSet<Uid> {
+            let there = partition >> (bits - layout.partition_bits());
+            layout.replicas(n, there).map(|member| member.uid).collect()
+        };
+        let mut counted = BTreeSet::new();
+        for (id, keyspace) in after.keyspaces() {
+            let Some(old) = before.keyspace_by_id(*id) else { continue };
+            let tuned = (old.r, old.w) != (keyspace.r, keyspace.w);
+            let counts = counted.insert((old.n, keyspace.n));
+            let mut arriving: BTreeMap<Uid, u32> = BTreeMap::new();
+            for partition in 0..1 << bits {
+                let (was, is) = (row(before, old.n, partition), row(after, keyspace.n, partition));
+                moved.transitions += u64::from(tuned || was != is);
+                for uid in is.difference(&was) {
+                    *arriving.entry(*uid).or_default() += 1;
+                }
+            }
+            let ring = sizes.rings.get(id).copied().unwrap_or(0);
+            for (uid, copies) in arriving {
+                *moved.bytes.entry(uid).or_default() += part(ring, copies, bits);
+                // A copy of a table is one, whatever keyspaces are in it.
+                *moved.arriving.entry(uid).or_default() += if counts { copies } else { 0 };
+            }
+        }
+        moved
+    }
+}
+
+/// What a node gets has to fit on its disk, with a tenth of what is free to spare.
+pub(super) fn check_room(
+    cluster: &Cluster,
+    child: &Layout,
+    moved: &Moved,
+    sizes: &Sizes,
+) -> Result<(), Failure> {
+    for (uid, bytes) in &moved.bytes {
+        let Some((total, used)) = sizes.disks.get(uid) else { continue };
+        let (free, comes) = (total - used, sizes.on_disk(*bytes));
+        if *total > 0 && comes > free / 10 * 9 {
+            let name = child.member(*uid).map(|member| member.name.clone());
+            let name = name.unwrap_or_else(|| cluster.name_of(*uid));
+            let (free, comes) = (free >> 20, comes >> 20);
+            let why = format!("{name} would get {comes} MiB, and has {free} MiB free");
+            return Err(errors::plan_refused(why, "more nodes, or larger disks"));
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kvd_core::placement::layout::Change;
+    use kvd_core::placement::layout::samples::{layout, members};
+
+    const MIB: u64 = 1 << 20;
+
+    fn told(layout: &Layout, bytes: u64) -> Vec<(Uid, NodeSizes)> {
+        let keyspace = KeyspaceId::of("default").0;
+        let sizes = NodeSizes { keyspaces: vec![KeyspaceSize { keyspace, bytes }] };
+        layout.members().iter().map(|member| (member.uid, sizes.clone())).collect()
+    }
+
+    /// Three nodes with a copy of everything each, and a fourth: it gets a quarter of the copies.
+    #[test]
+    fn what_moves_is_counted_in_bytes_of_records() {
+        let before = layout(&[1, 1, 1], 1);
+        let fourth = members(&[1; 4], 1, 0);
+        let fourth = fourth.into_iter().find(|member| before.member(member.uid).is_none()).unwrap();
+        let after = before.changed(&[Change::Add(fourth.clone())], Vec::new(), None).unwrap();
+        let sizes = Sizes { rings: rings(&before, &told(&before, 4 * MIB)), ..Sizes::default() };
+        let held = sizes.held_by(before.members()[0].uid, &before);
+        assert_eq!(held, 4 * MIB);
+        let moved = Moved::between(&before, &after, &sizes);
+        assert_eq!(moved.bytes.keys().collect::<Vec<_>>(), [&fourth.uid]);
+        assert_eq!(moved.bytes[&fourth.uid], sizes.held_by(fourth.uid, &after));
+        assert!(moved.bytes[&fourth.uid].abs_diff(3 * MIB) < MIB / 10, "{moved:?}");
+        // One that does not tell changes nothing of it.
+        let some = rings(&before, &told(&before, 4 * MIB)[1..]);
+        assert_eq!(some, sizes.rings);
+    }
+}

@@ -1,0 +1,402 @@
+//! Operations: plans that were applied, and how far they are. Every node reckons that from what it
+//! knows of the layouts, and asks the members how their copies come along.
+
+use crate::rebalance::{ATTENTION_AFTER, Moves};
+use kvd_cluster::membership::exchange;
+use kvd_cluster::node::wire::{layout_id, layout_ref};
+use kvd_cluster::node::{Cluster, Node, survey};
+use kvd_core::id::{LayoutId, Uid};
+use kvd_core::placement::history::{History, Progress};
+use kvd_core::placement::layout::Layout;
+use kvd_net::errors::{self, Failure};
+use kvd_runtime::clock;
+use prost::Message;
+use proto::v1::{
+    Fetched, LayoutRef, Level, MoveNode, MovePair, MovesCall, Moving, NodeMoves, Note, Op, OpState,
+    OpSummary, OpsAction, OpsReply, OpsRequest, Stuck, answer, call,
+};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// What an operation's layout says of it, if it is one.
+fn note_in(layout: &Layout) -> Option<Note> {
+    (!layout.note().is_empty()).then(|| note_of(layout.note()))
+}
+
+/// What a layout says of the operation that made it.
+pub fn note_of(bytes: &[u8]) -> Note {
+    Note::decode(bytes).unwrap_or_default() // a newer kvd's: nothing is said of it
+}
+
+/// The name of the operation that made this layout.
+pub fn name_of(id: LayoutId) -> String {
+    let hex: String = id.to_bytes()[..4].iter().map(|byte| format!("{byte:02x}")).collect();
+    format!("op-{hex}")
+}
+
+/// What is known of the operation of this name, or of its caller's name for it.
+pub fn note(node: &Node, name: &str) -> Result<Option<(LayoutId, Note)>, Failure> {
+    let cluster = node.cluster()?;
+    let mut all = all_notes(&cluster.history);
+    let is_one = |(id, note): &(LayoutId, Note)| name_of(*id) == name || note.op_id == name;
+    let found = all.iter().position(is_one);
+    Ok(found.map(|at| all.swap_remove(at)))
+}
+
+fn all_notes(history: &History) -> Vec<(LayoutId, Note)> {
+    let open = history.layouts().iter();
+    let open = open.filter_map(|layout| Some((layout.id(), note_in(layout)?)));
+    let past = history.settled().values().flat_map(|settled| &settled.past);
+    let past = past.filter(|past| !past.note.is_empty());
+    let past = past.map(|past| (past.id, note_of(&past.note)));
+    open.chain(past).collect()
+}
+
+/// The operation of this name, if it is known.
+pub async fn find(moves: &Arc<Moves>, name: &str) -> Result<Option<Op>, Failure> {
+    let reply = list(moves, name).await?;
+    Ok(reply.ops.into_iter().next())
+}
+
+/// Says how operations are going, or has all of them go otherwise.
+pub async fn handle(moves: &Arc<Moves>, request: OpsRequest) -> Result<OpsReply, Failure> {
+    let node = &moves.node;
+    if !request.op.is_empty() && note(node, &request.op)?.is_none() {
+        return Err(errors::op_unknown(&request.op));
+    }
+    let (paused, rate) = match request.action() {
+        OpsAction::Unspecified | OpsAction::List => (None, None),
+        OpsAction::Pause => (Some(true), None),
+        OpsAction::Resume => (Some(false), None),
+        OpsAction::Throttle => (None, Some(request.bytes_per_second.unwrap_or(0))),
+    };
+    let steers = paused.is_some() || rate.is_some();
+    // Of one that is over nothing moves: the order would be for others, or for the next. Without a name
+    // it is meant for those too.
+    let ordered = |history: &History| {
+        let moves = request.op.is_empty() || is_under_way(history, &request.op);
+        Ok(moves.then(|| history.with_control(paused, rate)))
+    };
+    if steers && exchange::grow(node, ordered).await? {
+        exchange::tell_all(node).await;
+        let text = match (paused, rate) {
+            (Some(true), _) => "moves are paused".to_owned(),
+            (Some(false), _) => "moves go on".to_owned(),
+            (_, Some(0)) => "moves have no bound".to_owned(),
+            (_, rate) => format!("moves go at {} bytes a second", rate.unwrap_or(0)),
+        };
+        node.events.add(Level::Ok, text);
+    }
+    list(moves, &request.op).await
+}
+
+/// Whether anything still moves for the operation of this name: for itself, or to change it back.
+fn is_under_way(history: &History, name: &str) -> bool {
+    let notes = all_notes(history);
+    let is_one = |(id, note): &&(LayoutId, Note)| name_of(*id) == name || note.op_id == name;
+    let Some((id, _)) = notes.iter().find(is_one) else { return false };
+    let cancelled_by = notes.iter().find(|(_, note)| note.cancels == name_of(*id));
+    match cancelled_by {
+        Some((by, _)) => is_open(history, *by),
+        None => is_open(history, *id),
+    }
+}
+
+/// Whether something has yet to be done for what this layout changed.
+fn is_open(history: &History, id: LayoutId) -> bool {
+    let layouts = history.layouts().iter().zip(history.progress(|_, _| 0.0));
+    let mut this = layouts.filter(|(layout, _)| layout.id() == id);
+    this.any(|(_, progress)| !is_done(history, id, &progress))
+}
+
+/// Of the newest layout that is said only once everybody knows it, and nothing else counts.
+fn is_done(history: &History, id: LayoutId, progress: &Progress) -> bool {
+    history.settled().contains_key(&id) || (progress.is_over() && id != history.head().id())
+}
+
+/// How many copies nodes have fetched for which layout, as each last told.
+type AllFetched = BTreeMap<(LayoutId, Uid), f64>;
+
+fn fetched(node: &Node, cluster: &Cluster) -> AllFetched {
+    let own = [(node.uid, node.status().fetched)];
+    let others = cluster.peers.values().map(|peer| {
+        // However long ago: what is fetched stays so.
+        let stats = peer.health().beat.and_then(|(beat, _)| beat.stats);
+        (peer.uid, stats.map(|stats| stats.fetched).unwrap_or_default())
+    });
+    let told = own.into_iter().chain(others).flat_map(|(uid, fetched)| {
+        let one = move |it: Fetched| Some(((layout_id(&it.layout_id)?, uid), it.copies));
+        fetched.into_iter().filter_map(one)
+    });
+    told.collect()
+}
+
+fn progress(history: &History, fetched: &AllFetched) -> Vec<Progress> {
+    history.progress(|layout, uid| fetched.get(&(layout, uid)).copied().unwrap_or(0.0))
+}
+
+async fn list(moves: &Arc<Moves>, name: &str) -> Result<OpsReply, Failure> {
+    let node = &moves.node;
+    let cluster = node.cluster()?;
+    let history = Arc::clone(&cluster.history);
+    let fetched = fetched(node, &cluster);
+    let all = tokio::task::spawn_blocking(move || progress(&history, &fetched));
+    let all = all.await.map_err(|_| errors::internal("the progress was not worked out"))?;
+    let surveyed = match cluster.history.is_settled() {
+        true => Vec::new(),
+        false => ask_all(moves, &cluster).await,
+    };
+    let mut ops: Vec<Op> = Vec::new();
+    let cancelled = cancelled(&cluster.history);
+    for (layout, counts) in cluster.history.layouts().iter().zip(&all) {
+        let Some(note) = note_in(layout) else { continue };
+        let mut op = begin(moves, (layout.id(), layout.depth()), &note, &cancelled);
+        running(&cluster, layout, counts, &surveyed, &mut op);
+        ops.push(op);
+    }
+    for (id, settled) in cluster.history.settled() {
+        for past in settled.past.iter().filter(|past| !past.note.is_empty()) {
+            let note = note_of(&past.note);
+            let mut op = begin(moves, (past.id, past.depth), &note, &cancelled);
+            if op.ended_at_ms == 0 {
+                op.ended_at_ms = past.ended_at_ms;
+            }
+            ops.push(op);
+        }
+        // Its own is done too.
+        let name = name_of(*id);
+        for op in ops.iter_mut().filter(|op| op.id == name) {
+            if op.state() != OpState::Cancelled {
+                op.ended_at_ms = settled.at_ms.max(op.at_ms);
+                op.set_state(OpState::Done);
+                op.progress_ratio = Some(1.0);
+            }
+            (op.eta_ms, op.needs_attention) = (0, false);
+        }
+    }
+    ops.sort_by_key(|op| {
+        (std::cmp::Reverse(op.layout.as_ref().map(|it| it.depth)), std::cmp::Reverse(op.at_ms))
+    });
+    ops.dedup_by(|a, b| a.id == b.id);
+    if !name.is_empty() {
+        ops.retain(|op| op.id == name || op.op_id == name);
+    }
+    Ok(OpsReply {
+        ops,
+        viewpoint: node.name(),
+        observed_at_ms: clock::now_ms(),
+        layout: Some(layout_ref(&cluster.layout)),
+    })
+}
+
+/// Operations that another changes back, and since when.
+fn cancelled(history: &History) -> BTreeMap<String, u64> {
+    let notes = all_notes(history).into_iter().filter(|(_, note)| !note.cancels.is_empty());
+    notes.map(|(_, note)| (note.cancels, note.at_ms)).collect()
+}
+
+fn begin(
+    moves: &Moves,
+    (id, depth): (LayoutId, u64),
+    note: &Note,
+    cancelled: &BTreeMap<String, u64>,
+) -> Op {
+    let cancelled_at_ms = cancelled.get(&name_of(id));
+    let (state, progress) = match cancelled_at_ms {
+        Some(_) => (OpState::Cancelled, None),
+        None => (OpState::Done, Some(1.0)),
+    };
+    Op {
+        id: name_of(id),
+        ended_at_ms: cancelled_at_ms.copied().unwrap_or(0),
+        progress_ratio: progress,
+        op_id: note.op_id.clone(),
+        by: note.by.clone(),
+        at_ms: note.at_ms,
+        lines: note.lines.clone(),
+        state: state.into(),
+        layout: Some(LayoutRef { id: id.to_bytes().to_vec().into(), depth }),
+        throttle: moves.rate_in_force(),
+        ..Op::default()
+    }
+}
+
+async fn ask_all(moves: &Moves, cluster: &Cluster) -> Vec<(String, Result<NodeMoves, String>)> {
+    let understand = |answer| match answer {
+        answer::Body::Moves(moves) => Some(moves),
+        _ => None,
+    };
+    let body = call::Body::Moves(MovesCall {});
+    let answers = survey::ask_parties(&moves.node, cluster, body, || moves.here(), understand);
+    answers.await
+}
+
+/// Fills in how far an operation under way is.
+fn running(
+    cluster: &Cluster,
+    layout: &Layout,
+    counts: &Progress,
+    surveyed: &[(String, Result<NodeMoves, String>)],
+    op: &mut Op,
+) {
+    (op.copies_total, op.copies_done) = (counts.copies, counts.copies_done);
+    op.transitions_total = counts.transitions;
+    (op.transitions_flipped, op.transitions_closed) = (counts.flipped, counts.closed);
+    if op.state() == OpState::Cancelled {
+        return;
+    }
+    let is_done = is_done(&cluster.history, layout.id(), counts);
+    let state = match cluster.history.control().paused {
+        _ if is_done => OpState::Done,
+        true => OpState::Paused,
+        false => OpState::Running,
+    };
+    op.set_state(state);
+    if is_done {
+        return;
+    }
+    op.progress_ratio = Some(counts.ratio());
+    let heard = || surveyed.iter().filter_map(|(_, moves)| moves.as_ref().ok());
+    op.unheard =
+        surveyed.iter().filter(|(_, moves)| moves.is_err()).map(|(name, _)| name.clone()).collect();
+    op.bytes_per_second = heard().map(|moves| moves.bytes_per_second).sum();
+    op.bytes_done = heard().flat_map(|it| &it.moves).map(|it| it.bytes_done).sum();
+    let begun = heard().flat_map(|it| &it.moves).filter(|it| it.progress_ratio > 0.0);
+    let (whole, copies) = begun.fold((0.0, 0.0), |(bytes, copies), it| {
+        (bytes + it.bytes_done as f64, copies + it.progress_ratio)
+    });
+    let bytes_per_copy = if copies > 0.0 { whole / copies } else { 0.0 };
+    let total = |copies: u64, done: u64| done.max((bytes_per_copy * copies as f64) as u64);
+    op.bytes_total = total(counts.copies, op.bytes_done);
+    op.eta_ms = eta_ms(op.bytes_total - op.bytes_done, op.bytes_per_second);
+    op.pairs = pairs(cluster, heard());
+    for pair in &mut op.pairs {
+        pair.bytes_total = total(pair.copies_total, pair.bytes_done);
+        pair.eta_ms = eta_ms(pair.bytes_total - pair.bytes_done, pair.bytes_per_second);
+    }
+    op.stuck = heard().flat_map(|moves| moves.stuck.clone()).collect();
+    dedup(&mut op.stuck);
+    op.nodes = nodes(cluster, layout, counts);
+    let moved_at = heard().map(|it| it.moved_at_ms).max().unwrap_or(0).max(op.at_ms);
+    let attention_after_ms = ATTENTION_AFTER.as_millis() as u64;
+    op.needs_attention =
+        !op.stuck.is_empty() && clock::now_ms().saturating_sub(moved_at) > attention_after_ms;
+}
+
+/// How long this many bytes take; 0: nobody knows.
+fn eta_ms(bytes: u64, per_second: u64) -> u64 {
+    bytes.saturating_mul(1000).checked_div(per_second).unwrap_or(0)
+}
+
+/// Every node says of one that is down that it is.
+fn dedup(stuck: &mut Vec<Stuck>) {
+    let mut seen = BTreeSet::new();
+    stuck.retain(|it| {
+        seen.insert((it.node.clone(), it.from.clone(), it.step.clone(), it.why.clone()))
+    });
+}
+
+fn pairs<'a>(cluster: &Cluster, heard: impl Iterator<Item = &'a NodeMoves>) -> Vec<MovePair> {
+    let mut pairs: BTreeMap<(String, String), MovePair> = BTreeMap::new();
+    let name = |uid: &[u8]| Uid::from_slice(uid).map(|uid| cluster.name_of(uid));
+    for moves in heard {
+        for it in &moves.moves {
+            let (from, to) = (name(&it.from_uid).unwrap_or_default(), moves.node.clone());
+            let pair = pairs.entry((from.clone(), to.clone())).or_insert_with(|| MovePair {
+                from,
+                to,
+                ..MovePair::default()
+            });
+            pair.copies_total += 1;
+            pair.copies_done += u64::from(it.done);
+            pair.bytes_done += it.bytes_done;
+            if !it.why.is_empty() {
+                pair.why.clone_from(&it.why);
+            }
+            if it.begun && !it.done {
+                pair.moving.push(Moving {
+                    keyspace: it.keyspace.clone(),
+                    partition: it.partition,
+                    bytes_done: it.bytes_done,
+                    progress_ratio: it.progress_ratio,
+                    state: it.state.clone(),
+                });
+            }
+        }
+        for rate in &moves.rates {
+            let from = name(&rate.from_uid).unwrap_or_default();
+            if let Some(pair) = pairs.get_mut(&(from, moves.node.clone())) {
+                pair.bytes_per_second = rate.bytes_per_second;
+            }
+        }
+    }
+    pairs.into_values().collect()
+}
+
+fn nodes(cluster: &Cluster, layout: &Layout, counts: &Progress) -> Vec<MoveNode> {
+    let parent = layout.parents().first();
+    let before =
+        parent.and_then(|id| cluster.history.layouts().iter().find(|layout| layout.id() == *id));
+    let share = |layout: &Layout, uid: Uid| -> f64 {
+        let Some(slot) = layout.slot(uid) else { return 0.0 };
+        let copies: u32 =
+            layout.tables().keys().map(|n| layout.copies(*n)[usize::from(slot)]).sum();
+        let total: usize =
+            layout.tables().values().map(|it| it.partitions() * usize::from(it.n())).sum();
+        f64::from(copies) / total as f64
+    };
+    // Of one that ended long ago nobody knows how it was before.
+    let Some(before) = before else { return Vec::new() };
+    let mut nodes: Vec<MoveNode> = Vec::new();
+    for member in cluster.history.members() {
+        let uid = member.uid;
+        let (was, will) = (share(before, uid), share(layout, uid));
+        let (all, there) = counts.by_node.get(&uid).copied().unwrap_or((0, 0));
+        let done = if counts.transitions == 0 {
+            1.0
+        } else {
+            counts.closed as f64 / counts.transitions as f64
+        };
+        let got = if all == 0 { done } else { there as f64 / all as f64 };
+        nodes.push(MoveNode {
+            node: member.name,
+            share_before: was,
+            share_now: was + (will - was) * got,
+            share_after: will,
+            waiting: all - there,
+        });
+    }
+    nodes.sort_by(|a, b| a.node.cmp(&b.node));
+    nodes
+}
+
+/// What is under way, shortly: what every view of the cluster tells. What is cancelled is over: the
+/// operation that changes it back is told. `stuck`: what nodes say that has stood still for long.
+pub fn summaries(node: &Node, cluster: &Cluster, stuck: Option<&Stuck>) -> Vec<OpSummary> {
+    let history = &cluster.history;
+    if history.is_settled() {
+        return Vec::new();
+    }
+    let (paused, cancelled) = (history.control().paused, cancelled(history));
+    let mut all = Vec::new();
+    let progress = progress(history, &fetched(node, cluster));
+    for (layout, counts) in history.layouts().iter().zip(progress) {
+        let id = name_of(layout.id());
+        let is_over = is_done(history, layout.id(), &counts) || cancelled.contains_key(&id);
+        let Some(note) = note_in(layout).filter(|_| !is_over) else { continue };
+        all.push(OpSummary {
+            id,
+            line: note.lines.first().cloned().unwrap_or_default(),
+            at_ms: note.at_ms,
+            copies_total: counts.copies,
+            copies_done: counts.copies_done,
+            paused,
+            more_lines: note.lines.len().saturating_sub(1) as u32,
+            progress_ratio: Some(counts.ratio()),
+            stuck: None,
+        });
+    }
+    // All wait for the same: it is told of the newest.
+    all.last_mut().into_iter().for_each(|newest| newest.stuck = stuck.cloned());
+    all
+}

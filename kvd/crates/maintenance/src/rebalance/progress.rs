@@ -1,0 +1,276 @@
+//! How far copies have come, and what keeps them.
+
+use super::{ATTENTION_AFTER, Copy, CopyId, Moves, lock};
+use kvd_cluster::node::Cluster;
+use kvd_cluster::node::peer::Peer;
+use kvd_core::id::{KeyspaceId, LayoutId, Uid};
+use kvd_core::placement::history::SyncTask;
+use kvd_runtime::clock;
+use proto::token::Token;
+use proto::v1::{Fetched, Move, MoveRate, NodeMoves, Stuck};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+/// What waits for less is not stuck: steps wait for each other, and what failed is tried again within
+/// a second.
+const STUCK_AFTER_MS: u64 = 10_000;
+
+/// Whether something has waited for so long that somebody should be told.
+fn is_stuck(since_ms: u64, now_ms: u64) -> bool {
+    now_ms.saturating_sub(since_ms) >= STUCK_AFTER_MS
+}
+
+/// What does not get on. A look gathers it anew; shown is what the last whole look found.
+#[derive(Debug, Default)]
+pub(super) struct Waits {
+    shown: Vec<Stuck>,
+    found: Vec<Stuck>,
+}
+
+impl Waits {
+    pub(super) fn clear(&mut self) {
+        *self = Self::default();
+    }
+
+    pub(super) fn begin(&mut self) {
+        self.found.clear();
+    }
+
+    /// Partitions that wait for the same are told as one.
+    fn add(&mut self, it: Stuck) {
+        match self.found.iter_mut().find(|other| is_same(other, &it)) {
+            Some(same) => same.more += 1 + it.more,
+            None => self.found.push(it),
+        }
+    }
+
+    pub(super) fn end(&mut self, now_ms: u64) {
+        for it in &mut self.found {
+            let before = self.shown.iter().find(|other| is_same(other, it));
+            // Where fewer wait than before, some have got on.
+            let before = before.filter(|before| before.more <= it.more);
+            it.since_ms = before.map_or(now_ms, |before| before.since_ms);
+        }
+        self.shown = std::mem::take(&mut self.found);
+    }
+
+    fn stuck(&self, now_ms: u64) -> Vec<Stuck> {
+        self.shown.iter().filter(|it| is_stuck(it.since_ms, now_ms)).cloned().collect()
+    }
+}
+
+fn is_same(one: &Stuck, other: &Stuck) -> bool {
+    (&one.node, &one.from, &one.step, &one.why)
+        == (&other.node, &other.from, &other.step, &other.why)
+}
+
+pub(super) fn note_stuck(moves: &Moves, cluster: &Cluster, task: &SyncTask, from: Uid, why: &str) {
+    let keyspace = cluster.layout.keyspace_by_id(task.keyspace);
+    lock(&moves.waits).add(Stuck {
+        keyspace: keyspace.map(|keyspace| keyspace.name.clone()).unwrap_or_default(),
+        partition: task.partition,
+        node: moves.node.name(),
+        from: cluster.name_of(from),
+        step: "sync".into(),
+        why: why.into(),
+        since_ms: 0,
+        more: 0,
+    });
+}
+
+/// Others, down, that have a step to do for which everybody waits.
+pub(super) fn stuck_by_others(moves: &Moves, cluster: &Cluster) {
+    // One that has just been made a member is linked to in a moment.
+    let is_down = |peer: &&Arc<Peer>| !peer.is_usable() && !peer.is_new();
+    let down = cluster.peers.values().filter(is_down);
+    let down: BTreeMap<Uid, String> = down.map(|peer| (peer.uid, peer.why_not())).collect();
+    if down.is_empty() {
+        return;
+    }
+    let mut waits: BTreeMap<(Uid, &'static str), (KeyspaceId, u32, u32)> = BTreeMap::new();
+    cluster.history.each_open(|keyspace, partition, configs| {
+        let Some((newest, before)) = configs.split_last() else { return };
+        let mut note = |uid: &Uid, step| {
+            if down.contains_key(uid) {
+                let first = waits.entry((*uid, step)).or_insert((keyspace, partition, 0));
+                first.2 += 1;
+            }
+        };
+        let unsynced = newest.members.iter().filter(|uid| !newest.synced.contains(uid));
+        unsynced.for_each(|uid| note(uid, "sync"));
+        for config in before.iter().filter(|config| !config.certified && newest.flipped) {
+            config.readable().for_each(|uid| note(&uid, "close"));
+        }
+    });
+    let leaving = cluster.history.members().into_iter().filter(|member| {
+        cluster.layout.member(member.uid).is_none() && !cluster.history.has_left(member.uid)
+    });
+    for member in leaving.filter(|member| down.contains_key(&member.uid)) {
+        waits.entry((member.uid, "hand over")).or_insert((KeyspaceId(0), 0, 1));
+    }
+    let mut found = lock(&moves.waits);
+    for ((uid, step), (keyspace, partition, count)) in waits {
+        let keyspace = cluster.layout.keyspace_by_id(keyspace);
+        let name = cluster.name_of(uid);
+        found.add(Stuck {
+            keyspace: keyspace.map(|keyspace| keyspace.name.clone()).unwrap_or_default(),
+            partition,
+            node: name.clone(),
+            from: String::new(),
+            step: step.into(),
+            why: format!("{name} is down: {}", down[&uid]),
+            since_ms: 0,
+            more: count - 1,
+        });
+    }
+}
+
+/// How much of a copy is fetched, 0 to 1.
+fn ratio(copy: &Copy, bits: u32, partition: u32) -> f64 {
+    if copy.whole {
+        return 1.0;
+    }
+    let (first, last) = Token::range(partition, bits);
+    let walked = copy.cursor.as_ref().map_or(0, |(token, _)| token.0.saturating_sub(first.0));
+    walked as f64 / (last.0 - first.0) as f64
+}
+
+impl Moves {
+    /// How many copies this node has fetched for each layout that gives it some.
+    pub fn fetched(&self) -> Vec<Fetched> {
+        let mut all: BTreeMap<LayoutId, f64> = BTreeMap::new();
+        for ((_, bits, partition, origin), copy) in lock(&self.copies).iter() {
+            *all.entry(*origin).or_default() += ratio(copy, *bits, *partition);
+        }
+        let one = |(id, copies): (LayoutId, f64)| {
+            let layout_id = id.to_bytes().to_vec().into();
+            Fetched { layout_id, copies }
+        };
+        all.into_iter().map(one).collect()
+    }
+
+    /// How far this node is with its moves.
+    pub fn here(&self) -> NodeMoves {
+        let Ok(cluster) = self.node.cluster() else { return NodeMoves::default() };
+        let now_ms = clock::now_ms();
+        let one = |((keyspace, bits, partition, _), copy): (&CopyId, &Copy)| Move {
+            keyspace: name_of(&cluster, *keyspace),
+            partition: *partition,
+            from_uid: copy.from.map(|uid| uid.to_bytes().to_vec().into()).unwrap_or_default(),
+            done: copy.synced,
+            begun: copy.running || copy.cursor.is_some() || copy.whole,
+            bytes_done: copy.bytes,
+            progress_ratio: ratio(copy, *bits, *partition),
+            state: if copy.whole { "comparing" } else { "copying" }.into(),
+            why: why_not(copy, now_ms),
+        };
+        let moves = lock(&self.copies).iter().map(one).collect();
+        let rates = self.rates();
+        let rate_of = |from: Uid, bytes_per_second| {
+            let from_uid = from.to_bytes().to_vec().into();
+            MoveRate { from_uid, bytes_per_second }
+        };
+        NodeMoves {
+            node: self.node.name(),
+            moves,
+            bytes_per_second: rates.values().sum(),
+            stuck: self.stuck(&cluster),
+            rates: rates.into_iter().map(|(from, rate)| rate_of(from, rate)).collect(),
+            moved_at_ms: self.moved_at_ms.load(Ordering::Relaxed),
+        }
+    }
+
+    /// What has kept this node's moves, if nothing got on for so long that somebody should look; of
+    /// several the first.
+    pub fn stands_still(&self) -> Option<Stuck> {
+        let cluster = self.node.cluster().ok().filter(|cluster| !cluster.history.is_settled())?;
+        let moved_at_ms = self.moved_at_ms.load(Ordering::Relaxed);
+        first_that_stands_still(self.stuck(&cluster), moved_at_ms, clock::now_ms())
+    }
+
+    /// What does not get on here, and why.
+    fn stuck(&self, cluster: &Cluster) -> Vec<Stuck> {
+        let now_ms = clock::now_ms();
+        let mut stuck = lock(&self.waits).stuck(now_ms);
+        for it in lock(&self.copies).iter().filter(|(_, copy)| !why_not(copy, now_ms).is_empty()) {
+            let ((keyspace, _, partition, _), copy) = it;
+            stuck.push(Stuck {
+                keyspace: name_of(cluster, *keyspace),
+                partition: *partition,
+                node: self.node.name(),
+                from: copy.from.map(|uid| cluster.name_of(uid)).unwrap_or_default(),
+                step: "sync".into(),
+                why: copy.why.clone(),
+                since_ms: copy.since_ms,
+                more: 0,
+            });
+        }
+        // While it stays nobody waits for it to be rid of that.
+        let leaves = cluster.layout.member(self.node.uid).is_none();
+        let keeps = lock(&self.keeps).clone();
+        if let Some((why, since_ms)) = keeps.filter(|(_, since)| leaves && is_stuck(*since, now_ms))
+        {
+            let (node, step) = (self.node.name(), "hand over".into());
+            stuck.push(Stuck { node, step, why, since_ms, ..Stuck::default() });
+        }
+        stuck
+    }
+}
+
+fn first_that_stands_still(stuck: Vec<Stuck>, moved_at_ms: u64, now_ms: u64) -> Option<Stuck> {
+    let first = stuck.into_iter().filter(|it| it.since_ms > 0).min_by_key(|it| it.since_ms)?;
+    let stood_ms = now_ms.saturating_sub(first.since_ms.max(moved_at_ms));
+    (stood_ms > ATTENTION_AFTER.as_millis() as u64).then_some(first)
+}
+
+/// Why a copy does not get on, if it has not for long.
+fn why_not(copy: &Copy, now_ms: u64) -> String {
+    match is_stuck(copy.since_ms, now_ms) {
+        true => copy.why.clone(),
+        false => String::new(),
+    }
+}
+
+fn name_of(cluster: &Cluster, id: KeyspaceId) -> String {
+    let keyspace = cluster.layout.keyspace_by_id(id);
+    keyspace.map(|keyspace| keyspace.name.clone()).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_has_stood_still_for_a_minute_is_told_and_what_gets_on_is_not() {
+        let stuck = |why: &str, since_ms| Stuck { why: why.into(), since_ms, ..Stuck::default() };
+        let both = || vec![stuck("later", 50_000), stuck("first", 10_000)];
+        let told = |moved_at_ms, now_ms| first_that_stands_still(both(), moved_at_ms, now_ms);
+        assert_eq!(told(0, 70_001).unwrap().why, "first");
+        assert_eq!(told(0, 70_000), None);
+        assert_eq!(told(30_000, 80_000), None, "something got on since");
+        assert_eq!(first_that_stands_still(Vec::new(), 0, 90_000), None);
+    }
+
+    /// So many partitions wait for the same.
+    fn look(waits: &mut Waits, partitions: u32, now_ms: u64) -> Vec<Stuck> {
+        waits.begin();
+        let one = |partition| Stuck { partition, why: "n2 is busy".into(), ..Stuck::default() };
+        (0..partitions).for_each(|partition| waits.add(one(partition)));
+        waits.end(now_ms);
+        waits.stuck(now_ms)
+    }
+
+    #[test]
+    fn stuck_is_only_what_has_waited_for_long_without_getting_on() {
+        let mut waits = Waits::default();
+        assert_eq!(look(&mut waits, 83, 1_000), []);
+        assert_eq!(look(&mut waits, 83, 10_999), []);
+        let stuck = look(&mut waits, 83, 11_000);
+        assert_eq!((stuck.len(), stuck[0].more, stuck[0].since_ms), (1, 82, 1_000));
+        assert_eq!(look(&mut waits, 12, 11_500), [], "the others have got on");
+        assert_eq!(look(&mut waits, 0, 12_000), []);
+        assert_eq!(look(&mut waits, 12, 30_000), [], "it is another wait");
+        assert_eq!(look(&mut waits, 12, 40_000).len(), 1);
+    }
+}

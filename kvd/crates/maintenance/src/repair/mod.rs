@@ -1,0 +1,23 @@
+//! Background processes that make replicas converge, even for keys that are never read.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `hints` | Hinted handoff |
+//! | `scheduler` | Schedules anti-entropy rounds |
+//! | `anti_entropy` | One anti-entropy round with a peer |
+//! | `merkle_tree` | This node's Merkle hashes and digests |
+//! | `scrub` | Verifies every record and repairs corrupt ones |
+//! | `gc` | Removes tombstones that every replica holds |
+//! | `ttl_purge` | Removes expired records in keyspaces with a maximum TTL |
+//! | `lease_expiry` | Deletes expired values in linearizable keyspaces |
+//! | `partitions` | Replica lag by partition |
+
+pub mod anti_entropy;
+pub mod gc;
+pub mod hints;
+pub mod lease_expiry;
+pub mod merkle_tree;
+pub mod partitions;
+pub mod scheduler;
+pub mod scrub;
+pub mod ttl_purge;

@@ -1,0 +1,248 @@
+//! Who holds each partition, and how far behind: every member is asked what it keeps for whom. And
+//! what is known to be on dead nodes and to be missing elsewhere.
+
+use super::scheduler::Repair;
+use kvd_cluster::node::peer::Peer;
+use kvd_cluster::node::presence::state_of;
+use kvd_cluster::node::wire::layout_ref;
+use kvd_cluster::node::{Cluster, Node, survey};
+use kvd_core::health::arc::{ARC_BITS, Arcs, Asked, Joined, ReplicaLag};
+use kvd_core::health::lag::{self, Check, Gap, Kept, Told};
+use kvd_core::id::Uid;
+use kvd_core::placement::layout::Member;
+use kvd_net::errors::{self, Failure};
+use kvd_runtime::clock;
+use kvd_storage::{HintTotals, StoreError};
+use proto::token::Token;
+use proto::v1::{
+    ArcsKept, GetPartitionsRequest, HintTotal, LastWord, NodePartitions, NodeState, PairCheck,
+    PartitionView, PartitionsCall, PartitionsReply, ReplicaView, answer, call,
+};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// While hints of earlier are counted by arc, the writes of clients have the writer so long between
+/// two pages.
+const COUNT_PAUSE: Duration = Duration::from_millis(20);
+
+/// Counts by arc what was kept before the start, in the background.
+pub async fn count(node: Arc<Node>) {
+    // A store that has stopped, or closes, answers nothing any more.
+    while let Ok(counted) = node.store.count_hints().await {
+        match counted {
+            Ok(false) | Err(StoreError::Stopped(_)) => return,
+            Ok(true) | Err(_) => tokio::time::sleep(COUNT_PAUSE).await,
+        }
+    }
+}
+
+/// The partitions of a keyspace, as all members together tell.
+pub async fn everywhere(
+    (node, repair): (&Arc<Node>, &Repair),
+    request: GetPartitionsRequest,
+) -> Result<PartitionsReply, Failure> {
+    let cluster = node.cluster()?;
+    let layout = &cluster.layout;
+    let keyspace = cluster.keyspace(&request.keyspace)?;
+    let wanted = match request.node.as_str() {
+        "" => None,
+        name => Some(layout.member_named(name).ok_or_else(|| errors::node_unknown(name))?.uid),
+    };
+    let asked = ask((node, repair), &cluster).await?;
+    let joined = Joined::of(&asked);
+    let states: BTreeMap<Uid, NodeState> =
+        layout.members().iter().map(|it| (it.uid, state_of(node, &cluster, it.uid))).collect();
+    let (bits, n) = (layout.partition_bits(), keyspace.n);
+    let view = |partition: u32| {
+        let members: Vec<&Member> = layout.replicas(n, partition).collect();
+        let uids: Vec<Uid> = members.iter().map(|member| member.uid).collect();
+        let replica = |member: &&Member| {
+            let lag = joined.lag(member.uid, partition, bits, &uids);
+            replica_view(member, states[&member.uid], lag)
+        };
+        let replicas: Vec<ReplicaView> = members.iter().map(replica).collect();
+        let live = replicas.iter().filter(|replica| replica.state() == NodeState::Up);
+        let (first, last) = Token::range(partition, bits);
+        PartitionView {
+            partition,
+            range_start: first.to_bytes().to_vec().into(),
+            range_end: last.to_bytes().to_vec().into(),
+            live: live.count() as u32,
+            replicas,
+        }
+    };
+    let holds =
+        |p: &u32| wanted.is_none_or(|uid| layout.replicas(n, *p).any(|member| member.uid == uid));
+    Ok(PartitionsReply {
+        viewpoint: node.name(),
+        observed_at_ms: clock::now_ms(),
+        layout: Some(layout_ref(layout)),
+        keyspace: keyspace.name.clone(),
+        n: n.into(),
+        partition_bits: bits,
+        arc_bits: ARC_BITS,
+        unheard: asked.iter().filter(|it| it.told.is_none()).map(|it| it.name.clone()).collect(),
+        partitions: (0..layout.partitions()).filter(holds).map(view).collect(),
+    })
+}
+
+/// What this node alone can tell.
+pub fn here(node: &Node, repair: &Repair) -> NodePartitions {
+    let (totals, arcs) = node.store.hint_arcs();
+    let kept = |(target, arcs): (Uid, BTreeMap<u16, Kept>)| ArcsKept {
+        target_uid: target.to_bytes().to_vec().into(),
+        arc: arcs.keys().copied().map(u32::from).collect(),
+        keys: arcs.values().map(|kept| kept.keys).collect(),
+        bytes: arcs.values().map(|kept| kept.bytes).collect(),
+        since_ms: arcs.values().map(|kept| kept.since_ms).collect(),
+    };
+    NodePartitions {
+        hints: wire_totals(node, totals),
+        arcs: arcs.into_iter().map(kept).collect(),
+        checks: repair.checks(),
+        last_words: last_words(node),
+    }
+}
+
+/// What members that cannot be reached last said, if this node has heard them.
+fn last_words(node: &Node) -> Vec<LastWord> {
+    let Ok(cluster) = node.cluster() else { return Vec::new() };
+    let away = cluster.peers.values().filter(|peer| !peer.is_usable());
+    let last_word = |peer: &Arc<Peer>| {
+        let (beat, at_ms) = peer.health().beat?;
+        let stats = beat.stats?;
+        Some(LastWord {
+            uid: peer.uid.to_bytes().to_vec().into(),
+            ago_ms: clock::now_ms().saturating_sub(at_ms),
+            hints: stats.hints,
+            checks: stats.checks,
+        })
+    };
+    away.filter_map(last_word).collect()
+}
+
+/// What the others are known to lack of what is on these nodes, which are dead: who, and of whose.
+pub async fn gaps(
+    (node, repair): (&Arc<Node>, &Repair),
+    cluster: &Cluster,
+    dead: &[Uid],
+) -> BTreeMap<(Uid, Uid), Gap> {
+    let understand = |answer| match answer {
+        answer::Body::Partitions(told) => Some(told),
+        _ => None,
+    };
+    let body = call::Body::Partitions(PartitionsCall {});
+    let answers = survey::ask_parties(node, cluster, body, || here(node, repair), understand).await;
+    let (members, now_ms) = (cluster.history.members(), clock::now_ms());
+    let mut last_words: BTreeMap<Uid, (u64, Told)> = BTreeMap::new();
+    for word in answers.iter().filter_map(|it| it.1.as_ref().ok()).flat_map(|it| &it.last_words) {
+        let Some(uid) = Uid::from_slice(&word.uid) else { continue };
+        let at_ms = now_ms.saturating_sub(word.ago_ms);
+        if last_words.get(&uid).is_none_or(|(known_ms, _)| *known_ms < at_ms) {
+            last_words.insert(uid, (at_ms, told(&word.hints, &word.checks, at_ms)));
+        }
+    }
+    let told = members.iter().map(|member| {
+        let answer = answers.iter().find(|(name, _)| *name == member.name);
+        let answer = answer.and_then(|(_, answer)| answer.as_ref().ok());
+        let told = match dead.contains(&member.uid) {
+            true => last_words.get(&member.uid).map(|(_, told)| told.clone()),
+            false => answer.map(|it| told(&it.hints, &it.checks, now_ms)),
+        };
+        (member.uid, member.name.clone(), told)
+    });
+    let told: Vec<(Uid, String, Option<Told>)> = told.collect();
+    let left = members.iter().map(|member| member.uid).filter(|uid| !dead.contains(uid));
+    let pairs = left.flat_map(|of| dead.iter().map(move |dead| (of, *dead)));
+    let found = pairs.filter_map(|(of, dead)| {
+        let heard_at_ms = last_words.get(&dead).map_or(0, |(at_ms, _)| *at_ms);
+        Some(((of, dead), lag::gap(of, (dead, heard_at_ms), &told)?))
+    });
+    found.collect()
+}
+
+async fn ask(
+    (node, repair): (&Arc<Node>, &Repair),
+    cluster: &Cluster,
+) -> Result<Vec<Asked>, Failure> {
+    let understand = |answer| match answer {
+        answer::Body::Partitions(told) => Some(told),
+        _ => None,
+    };
+    let body = call::Body::Partitions(PartitionsCall {});
+    let answers = survey::ask(node, "", body, || here(node, repair), understand).await?;
+    let asked = answers.into_iter().filter_map(|(name, outcome)| {
+        let uid = cluster.layout.member_named(&name)?.uid;
+        Some(Asked { node: uid, name, told: outcome.ok().map(understood) })
+    });
+    Ok(asked.collect())
+}
+
+fn understood(answer: NodePartitions) -> (Told, Arcs) {
+    let arcs = answer.arcs.iter().filter_map(|kept| {
+        let arcs = kept.arc.iter().zip(&kept.keys).zip(&kept.bytes).zip(&kept.since_ms);
+        let arcs = arcs.filter_map(|(((arc, keys), bytes), since_ms)| {
+            let arc = u16::try_from(*arc).ok()?;
+            let (keys, bytes, since_ms) = (*keys, *bytes, *since_ms);
+            Some((arc, Kept { keys, bytes, since_ms, ..Kept::default() }))
+        });
+        Some((Uid::from_slice(&kept.target_uid)?, arcs.collect()))
+    });
+    (told(&answer.hints, &answer.checks, clock::now_ms()), arcs.collect())
+}
+
+fn replica_view(member: &Member, state: NodeState, lag: ReplicaLag) -> ReplicaView {
+    let ReplicaLag { since_ms, keys, bytes, known, checked_at_ms, differing } = lag;
+    ReplicaView {
+        node: member.name.clone(),
+        state: state.into(),
+        since_ms,
+        keys,
+        bytes,
+        known,
+        checked_at_ms: checked_at_ms.unwrap_or(0),
+        differing,
+    }
+}
+
+/// What is kept for others, on the wire.
+pub fn wire_totals(node: &Node, totals: BTreeMap<Uid, HintTotals>) -> Vec<HintTotal> {
+    let overflowed_ago_ms = |target: Uid, totals: HintTotals| match totals.overflowed {
+        true => node.store.overflowed_at(target).elapsed().as_millis() as u64,
+        false => 0,
+    };
+    let total = |(target, totals): (Uid, HintTotals)| HintTotal {
+        target_uid: target.to_bytes().to_vec().into(),
+        keys: totals.keys,
+        bytes: totals.bytes,
+        since_ms: totals.since_ms,
+        overflowed: totals.overflowed,
+        overflowed_ago_ms: overflowed_ago_ms(target, totals),
+    };
+    totals.into_iter().map(total).collect()
+}
+
+/// What a node told at `at_ms`.
+pub fn told(hints: &[HintTotal], checks: &[PairCheck], at_ms: u64) -> Told {
+    let kept = hints.iter().filter_map(|total| {
+        let kept = Kept {
+            keys: total.keys,
+            bytes: total.bytes,
+            since_ms: total.since_ms,
+            overflowed: total.overflowed,
+            overflowed_at_ms: at_ms.saturating_sub(total.overflowed_ago_ms),
+        };
+        Some((Uid::from_slice(&total.target_uid)?, kept))
+    });
+    let checks = checks.iter().filter_map(|check| {
+        let matched_at_ms = check.ever.then(|| at_ms.saturating_sub(check.ago_ms));
+        let uid = Uid::from_slice(&check.peer_uid)?;
+        let tried_at_ms = match check.tried_ago_ms {
+            0 => 0,
+            ago_ms => at_ms.saturating_sub(ago_ms),
+        };
+        Some((uid, Check { matched_at_ms, differing: check.differing, tried_at_ms }))
+    });
+    Told { kept: kept.collect(), checks: checks.collect() }
+}

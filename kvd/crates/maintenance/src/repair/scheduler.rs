@@ -1,0 +1,358 @@
+//! Anti-entropy: this node compares its copies with those of every node it shares partitions with,
+//! and makes equal what differs. So a replica that missed writes gets them though nobody reads.
+//!
+//! Rounds come one after the other, by themselves within a goal interval, soon after a peer has come up, and when
+//! an operator asks. Both nodes of a pair do rounds of their own; what both repair at the same
+//! time is joined twice, which changes nothing.
+
+use super::anti_entropy::Round;
+use super::merkle_tree::Tree;
+use kvd_cluster::node::peer::Peer;
+use kvd_cluster::node::{Cluster, Node, survey};
+use kvd_core::id::{LayoutId, Uid};
+use kvd_core::membership::read_eligibility;
+use kvd_core::repair::anti_entropy::shared;
+use kvd_net::errors::Failure;
+use kvd_runtime::clock;
+use kvd_storage::identity::DirectoryError;
+use proto::v1::{
+    Level, PairCheck, PairView, RepairCall, RepairReply, RepairRequest, RepairView, answer, call,
+};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+use tokio::sync::Notify;
+
+/// So often it is looked whether a round is due.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+
+/// After a round that left a difference or broke off, the next begins so soon.
+const AGAIN_AFTER: Duration = Duration::from_secs(30);
+
+/// A node's comparing with its peers.
+pub struct Repair {
+    node: Arc<Node>,
+    tree: Arc<Tree>,
+    /// How often it goes on by itself; `None`: never.
+    every: Option<Duration>,
+    pairs: Mutex<BTreeMap<Uid, Pair>>,
+    wanted: Notify,
+    /// Those it shares copies with, under the layout for which that was last worked out.
+    sharing: Mutex<Option<(LayoutId, Vec<Uid>)>>,
+}
+
+/// This node and one peer.
+#[derive(Clone, Debug, Default)]
+struct Pair {
+    view: PairView,
+    /// An operator asked for a round.
+    wanted: bool,
+    /// Which coming up of the peer a round has followed.
+    followed_up_ms: u64,
+    /// When the next is due by itself; `None`: at once.
+    due: Option<Instant>,
+    /// When the last round began.
+    began: Option<Instant>,
+    /// When the last began that left all equal, and under which layout.
+    matched: Option<(Instant, LayoutId)>,
+    /// Keys the last round left unlike.
+    left: u64,
+    /// When that ended.
+    tried: Option<Instant>,
+}
+
+impl Pair {
+    /// Whether the last match is of a round that began after `at` and knew all keyspaces.
+    fn has_matched(&self, at: Instant, layout: LayoutId) -> bool {
+        self.matched.is_some_and(|(matched, under)| matched > at && under == layout)
+    }
+
+    /// Whether a round should begin with a peer that has been up since `up_since_ms`. A node that
+    /// lost its vote compares also where that is off.
+    fn is_due(
+        &self,
+        every: Option<Duration>,
+        (withdrawn, layout): (Option<Instant>, LayoutId),
+        up_since_ms: u64,
+        now: Instant,
+    ) -> bool {
+        let by_itself = self.followed_up_ms != up_since_ms || self.due.is_none_or(|due| due <= now);
+        let for_the_vote = withdrawn.is_some_and(|withdrawn| {
+            let untried = self.began.is_none_or(|began| began < withdrawn)
+                || self.matched.is_some_and(|(_, under)| under != layout);
+            !self.has_matched(withdrawn, layout) && (untried || by_itself)
+        });
+        self.wanted || (every.is_some() && by_itself) || for_the_vote
+    }
+}
+
+impl Repair {
+    /// That of a node.
+    pub fn new(node: &Arc<Node>, tree: &Arc<Tree>, every: Option<Duration>) -> Arc<Self> {
+        Arc::new(Self {
+            node: Arc::clone(node),
+            tree: Arc::clone(tree),
+            every,
+            pairs: Mutex::default(),
+            wanted: Notify::new(),
+            sharing: Mutex::default(),
+        })
+    }
+
+    /// Does rounds as long as the node runs.
+    pub async fn run(self: Arc<Self>) {
+        let node = &self.node;
+        loop {
+            tokio::select! {
+                () = self.wanted.notified() => {}
+                () = tokio::time::sleep(LOOK_EVERY) => {}
+            }
+            let Ok(cluster) = node.cluster() else { continue };
+            let withdrawn = (!node.vote.is_given()).then(|| node.vote.withdrawn());
+            if let Some(at) = withdrawn {
+                let matched = self.matched_since(at, cluster.layout.id());
+                regain_vote(node, &cluster, at, &matched).await;
+            }
+            for peer in cluster.peers.values() {
+                // A round takes its time, and the layout may have changed in the one before.
+                let Ok(cluster) = node.cluster() else { break };
+                let layout = cluster.layout.id();
+                let connected_ms = peer.health().connected_ms;
+                if !peer.is_usable() || node.intake.is_stopping() {
+                    continue;
+                }
+                let is_due = {
+                    let mut pairs = lock(&self.pairs);
+                    let pair = pairs.entry(peer.uid).or_default();
+                    pair.is_due(self.every, (withdrawn, layout), connected_ms, clock::now())
+                };
+                if is_due {
+                    self.one_round(&cluster, peer, connected_ms).await;
+                }
+            }
+        }
+    }
+
+    /// One round with a peer, and what is remembered of it.
+    async fn one_round(&self, cluster: &Arc<Cluster>, peer: &Arc<Peer>, up_since_ms: u64) {
+        let node = &self.node;
+        let began = clock::now();
+        let began_ms = clock::now_ms();
+        self.with_pair(peer.uid, |pair| {
+            (pair.wanted, pair.followed_up_ms) = (false, up_since_ms);
+            pair.began = Some(began);
+            pair.view.running = true;
+            (pair.view.started_at_ms, pair.view.repaired_last) = (began_ms, 0);
+        });
+        let on_repaired = |keys| {
+            self.with_pair(peer.uid, |pair| {
+                pair.view.repaired += keys;
+                pair.view.repaired_last += keys;
+            });
+        };
+        let mut round = Round::new((node, &self.tree), cluster, peer, Some(&on_repaired));
+        let outcome = round.compare().await;
+        let error = match outcome {
+            Err(why) => why,
+            Ok(()) if round.left > 0 => format!("{} keys still differ: {}", round.left, round.why),
+            Ok(()) => String::new(),
+        };
+        let (rebuilt, left, name) = (round.rebuilt, round.left, cluster.name_of(peer.uid));
+        let again = match self.every {
+            Some(every) if !error.is_empty() => every.min(AGAIN_AFTER),
+            // Not all pairs at once, and none older than the goal.
+            Some(every) => {
+                every * 3 / 4 + every.mul_f64(clock::random_u64() as f64 / u64::MAX as f64 / 5.0)
+            }
+            None => AGAIN_AFTER,
+        };
+        let repaired = self.with_pair(peer.uid, |pair| {
+            pair.due = Some(began + again);
+            pair.view.running = false;
+            pair.view.ended_at_ms = clock::now_ms();
+            pair.view.rounds += 1;
+            pair.view.leaves_set_right += rebuilt;
+            if error.is_empty() {
+                // As of its beginning: what came later was not waited for.
+                pair.view.matched_at_ms = began_ms;
+                pair.matched = Some((began, cluster.layout.id()));
+            }
+            (pair.left, pair.tried) = (left, Some(clock::now()));
+            pair.view.error.clone_from(&error);
+            pair.view.repaired_last
+        });
+        if repaired > 0 {
+            node.events
+                .add(Level::Ok, format!("repair with {name}: {repaired} keys brought level"));
+        }
+        if rebuilt > 0 {
+            tracing::warn!(
+                peer = name,
+                leaves = rebuilt,
+                "leaves of the Merkle tree were wrong: rebuilt"
+            );
+        }
+        if !error.is_empty() {
+            tracing::warn!(peer = name, why = error, "repair left something undone");
+        }
+    }
+
+    // === as operators see it ===
+
+    /// Has nodes compare, or says how that is going, on every node or on one.
+    pub async fn everywhere(&self, request: RepairRequest) -> Result<RepairReply, Failure> {
+        let ask = RepairCall { start: request.start };
+        let understand = |answer| match answer {
+            answer::Body::Repair(view) => Some(view),
+            _ => None,
+        };
+        let body = call::Body::Repair(ask);
+        let answers =
+            survey::ask(&self.node, &request.node, body, || self.here(ask), understand).await?;
+        let view = |(node, outcome): (String, Result<RepairView, String>)| {
+            outcome.unwrap_or_else(|error| RepairView { node, error, ..Default::default() })
+        };
+        Ok(RepairReply { nodes: answers.into_iter().map(view).collect() })
+    }
+
+    /// The same on this node alone.
+    pub fn here(&self, ask: RepairCall) -> RepairView {
+        let node = &self.node;
+        let Ok(cluster) = node.cluster() else { return RepairView::default() };
+        let sharing = self.sharing(&cluster);
+        let peers = sharing.iter().filter_map(|uid| cluster.peers.get(uid));
+        let pair = |peer: &Arc<Peer>| {
+            let mut view = self.with_pair(peer.uid, |pair| {
+                pair.wanted |= ask.start;
+                pair.view.clone()
+            });
+            view.peer = cluster.name_of(peer.uid);
+            if !peer.is_usable() {
+                view.error = format!("not up: {}", peer.why_not());
+            }
+            view
+        };
+        let mut pairs: Vec<PairView> = peers.map(pair).collect();
+        pairs.sort_by(|a, b| a.peer.cmp(&b.peer));
+        if ask.start {
+            self.wanted.notify_one();
+        }
+        RepairView { node: node.name(), pairs, error: String::new() }
+    }
+
+    /// The peers with which a round that began after `at` left all equal, under this layout.
+    fn matched_since(&self, at: Instant, layout: LayoutId) -> BTreeSet<Uid> {
+        let pairs = lock(&self.pairs);
+        let matched = pairs.iter().filter(|(_, pair)| pair.has_matched(at, layout));
+        matched.map(|(uid, _)| *uid).collect()
+    }
+
+    /// How this node last compared with each that it shares copies with.
+    pub fn checks(&self) -> Vec<PairCheck> {
+        let Ok(cluster) = self.node.cluster() else { return Vec::new() };
+        let check = |uid: Uid| {
+            let pair = self.with_pair(uid, |pair| pair.clone());
+            let ago_ms = |at: Instant| at.elapsed().as_millis() as u64;
+            PairCheck {
+                peer_uid: uid.to_bytes().to_vec().into(),
+                ever: pair.matched.is_some(),
+                ago_ms: pair.matched.map_or(0, |(at, _)| ago_ms(at)),
+                differing: pair.left,
+                tried_ago_ms: pair.tried.map_or(0, |at| ago_ms(at).max(1)),
+            }
+        };
+        self.sharing(&cluster).into_iter().map(check).collect()
+    }
+
+    /// Those this node shares copies with. Worked out once for a layout: every beat tells of them.
+    fn sharing(&self, cluster: &Cluster) -> Vec<Uid> {
+        let mut known = lock(&self.sharing);
+        let layout = &cluster.layout;
+        if let Some((id, sharing)) = &*known
+            && *id == layout.id()
+        {
+            return sharing.clone();
+        }
+        let shares = |peer: &Uid| {
+            layout.tables().keys().any(|n| !shared(layout, *n, self.node.uid, *peer).is_empty())
+        };
+        let sharing: Vec<Uid> = cluster.peers.keys().copied().filter(shares).collect();
+        *known = Some((layout.id(), sharing.clone()));
+        sharing
+    }
+
+    fn with_pair<T>(&self, peer: Uid, work: impl FnOnce(&mut Pair) -> T) -> T {
+        work(lock(&self.pairs).entry(peer).or_default())
+    }
+}
+
+/// Gives the vote back if the node is level, having compared all it shares with each of `matched`
+/// since `withdrawn`, when it lost it.
+async fn regain_vote(
+    node: &Arc<Node>,
+    cluster: &Cluster,
+    withdrawn: Instant,
+    matched: &BTreeSet<Uid>,
+) {
+    if node.vote.is_given() || !read_eligibility::is_level(&cluster.history, node.uid, matched) {
+        return;
+    }
+    let this = Arc::clone(node);
+    let remembered = tokio::task::spawn_blocking(move || {
+        let mut directory = this.identity.directory();
+        // Not if it has lost data again meanwhile.
+        if this.vote.withdrawn() != withdrawn {
+            return Ok(false);
+        }
+        directory.is_level()?;
+        this.vote.give_back();
+        Ok::<_, DirectoryError>(true)
+    });
+    match remembered.await {
+        Ok(Ok(true)) => {
+            let with = cluster.names_of(matched).join(", ");
+            let text =
+                format!("what was lost here has come back from {with}: gets count this node again");
+            node.events.add(Level::Ok, text);
+        }
+        Ok(Ok(false)) | Err(_) => {} // the next round tells, or the node stops
+        Ok(Err(error)) => tracing::error!(%error, "cannot remember that this node is level"),
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_round_is_due_in_time_when_the_peer_came_up_and_when_it_is_asked_for() {
+        let now = clock::now();
+        let (every, layout) = (Some(Duration::from_secs(600)), LayoutId(1));
+        let never = Pair::default();
+        assert!(never.is_due(every, (None, layout), 7, now), "never compared");
+        assert!(!never.is_due(None, (None, layout), 7, now), "off");
+        let later = now + Duration::from_secs(60);
+        let done = Pair { followed_up_ms: 7, due: Some(later), ..Pair::default() };
+        assert!(!done.is_due(every, (None, layout), 7, now));
+        assert!(done.is_due(every, (None, layout), 7, later));
+        assert!(done.is_due(every, (None, layout), 8, now), "it was down in between");
+        let off = |pair: &Pair, withdrawn| pair.is_due(None, (Some(withdrawn), layout), 7, now);
+        assert!(off(&done, now), "it lost its vote");
+        let tried =
+            Pair { began: Some(now), due: Some(later + Duration::from_secs(1)), ..done.clone() };
+        assert!(!off(&tried, now), "and a round has just been tried");
+        let matched = Pair { began: Some(now), matched: Some((later, layout)), ..done.clone() };
+        assert!(!off(&matched, now) && off(&matched, later), "matched before that");
+        let other = Pair { matched: Some((later, LayoutId(2))), ..matched.clone() };
+        assert!(off(&other, now), "without a keyspace that has come since");
+        let wanted = Pair { wanted: true, ..done };
+        assert!(
+            wanted.is_due(every, (None, layout), 7, now)
+                && wanted.is_due(None, (None, layout), 7, now)
+        );
+    }
+}

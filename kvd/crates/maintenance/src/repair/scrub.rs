@@ -1,0 +1,280 @@
+//! The scrub: walks every record this node holds, proves its checksum, and brings what is bad back
+//! from the other replicas. It runs when asked, and by itself once in a while: a copy that nobody
+//! reads would otherwise rot unseen until it is the last one. Part of the ring is proven so before
+//! another node gives up its copies of it.
+
+use super::merkle_tree::Tree;
+use bytes::{Buf, Bytes};
+use kvd_cluster::node::{Node, survey};
+use kvd_cluster::replica::corrupt;
+use kvd_cluster::store_errors::store_failure;
+use kvd_core::id::KeyspaceId;
+use kvd_core::key::Key;
+use kvd_core::repair::merkle::Span;
+use kvd_net::errors::{self, Failure};
+use kvd_runtime::clock;
+use kvd_storage::{Proven, Store, StoreError, record};
+use proto::token::Token;
+use proto::v1::{Level, ScrubCall, ScrubReply, ScrubRequest, ScrubView, answer, call};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+use tokio::sync::Notify;
+
+/// The fact that remembers the cycle.
+const FACT_CYCLE: &str = "scrub_cycle";
+
+/// At least so often it is looked whether a scrub is due: the wall clock may have been set.
+const LOOK_EVERY: Duration = Duration::from_secs(600);
+
+/// How a node scrubs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Pace {
+    /// How often one begins by itself; `None`: never.
+    pub every: Option<Duration>,
+    /// Bytes proven a second, at most: requests go first.
+    pub bytes_per_second: u64,
+}
+
+/// A node's scrub.
+pub struct Scrub {
+    node: Arc<Node>,
+    tree: Arc<Tree>,
+    view: Mutex<ScrubView>,
+    wanted: Notify,
+    pace: Pace,
+    /// Held while a page is read and paid for: all that is proven shares the bound.
+    turn: tokio::sync::Mutex<()>,
+}
+
+/// Where in the cycle of scrubs a node is, Unix milliseconds.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+struct Cycle {
+    /// When one last came to its end; 0: never.
+    full_at_ms: u64,
+    /// From when on the time to the next is counted: that, or when the node was made.
+    counted_from_ms: u64,
+}
+
+impl Cycle {
+    /// What was remembered; on the first start a cycle begins.
+    async fn recall(store: &Store, now_ms: u64) -> Result<Self, StoreError> {
+        if let Some(kept) = store.fact(FACT_CYCLE)?
+            && let Ok(kept) = <[u8; 16]>::try_from(kept)
+        {
+            let mut kept = &kept[..];
+            return Ok(Self { full_at_ms: kept.get_u64(), counted_from_ms: kept.get_u64() });
+        }
+        let begun = Self { full_at_ms: 0, counted_from_ms: now_ms };
+        begun.remember(store).await;
+        Ok(begun)
+    }
+
+    async fn remember(self, store: &Store) {
+        let bytes = [self.full_at_ms.to_be_bytes(), self.counted_from_ms.to_be_bytes()].concat();
+        let _ = store.put_fact(FACT_CYCLE, bytes).await; // else the next comes sooner
+    }
+
+    /// When the next is due. A clock that was set back does not put it off.
+    fn due_at_ms(self, every: Option<Duration>, now_ms: u64) -> Option<u64> {
+        let every = every?.as_millis() as u64;
+        Some(self.counted_from_ms.min(now_ms).saturating_add(every))
+    }
+}
+
+impl Scrub {
+    /// That of a node.
+    pub fn new(node: &Arc<Node>, tree: &Arc<Tree>, pace: Pace) -> Arc<Self> {
+        Arc::new(Self {
+            node: Arc::clone(node),
+            tree: Arc::clone(tree),
+            view: Mutex::default(),
+            wanted: Notify::new(),
+            pace,
+            turn: tokio::sync::Mutex::new(()),
+        })
+    }
+
+    /// Has a scrub start, unless one is under way.
+    fn start(&self) {
+        let mut view = self.view();
+        if !view.running {
+            *view = ScrubView {
+                running: true,
+                started_at_ms: clock::now_ms(),
+                full_at_ms: view.full_at_ms,
+                due_at_ms: view.due_at_ms,
+                ..Default::default()
+            };
+            self.wanted.notify_one();
+        }
+    }
+
+    /// Runs scrubs as long as the node runs.
+    pub async fn run(self: Arc<Self>) {
+        let store = &self.node.store;
+        let Ok(mut cycle) = Cycle::recall(store, clock::now_ms()).await else { return };
+        loop {
+            let now = clock::now_ms();
+            let due = cycle.due_at_ms(self.pace.every, now);
+            {
+                let mut view = self.view();
+                (view.full_at_ms, view.due_at_ms) = (cycle.full_at_ms, due.unwrap_or(0));
+            }
+            let left = due.map(|due| Duration::from_millis(due.saturating_sub(now)));
+            tokio::select! {
+                () = self.wanted.notified() => {}
+                () = tokio::time::sleep(left.unwrap_or(LOOK_EVERY).min(LOOK_EVERY)) => {
+                    if left.is_some_and(|left| left <= LOOK_EVERY) {
+                        self.start();
+                    }
+                    continue;
+                }
+            }
+            let outcome = self.walk().await;
+            cycle.counted_from_ms = clock::now_ms();
+            if outcome.is_ok() {
+                cycle.full_at_ms = cycle.counted_from_ms;
+                cycle.remember(store).await;
+            }
+            self.end(outcome, cycle.counted_from_ms);
+        }
+    }
+
+    fn end(&self, outcome: Result<(), Failure>, now_ms: u64) {
+        let mut view = self.view();
+        (view.running, view.ended_at_ms) = (false, now_ms);
+        match outcome {
+            Ok(()) => (view.progress_ratio, view.full_at_ms) = (1.0, now_ms),
+            Err(failure) => view.error = failure.what,
+        }
+        let (records, bad, healed) = (view.records, view.bad, view.healed);
+        drop(view);
+        let level = if bad > healed { Level::Degraded } else { Level::Ok };
+        let text = format!("scrub ended: {records} records, {bad} bad, {healed} healed");
+        self.node.events.add(level, text);
+    }
+
+    async fn walk(&self) -> Result<(), Failure> {
+        let mut from = Vec::new();
+        loop {
+            let (page, healed) = self.prove_page(from, Token(u128::MAX)).await?;
+            {
+                let mut view = self.view();
+                view.records += page.records;
+                view.bytes += page.bytes;
+                view.bad += page.bad.len() as u64;
+                view.healed += healed;
+            }
+            let Some(next) = page.next else { return Ok(()) };
+            if let Some((token, ..)) = record::parse_key(&next) {
+                self.view().progress_ratio = token.0 as f64 / u128::MAX as f64;
+            }
+            from = next;
+        }
+    }
+
+    /// Proves the records in a span of the ring and heals what is bad, until it is time to say how far
+    /// that is; returns what is left of the span. What cannot be healed is unlike every whole copy from
+    /// then on when copies are compared.
+    pub async fn prove(&self, span: Span, until: Instant) -> Result<Option<Span>, Failure> {
+        let (first, last) = span.tokens();
+        let mut from = first.to_bytes().to_vec();
+        loop {
+            let (page, healed) = self.prove_page(from, last).await?;
+            // What was rebuilt in a file may not be in the one that takes its place.
+            let mut compaction = self.node.store.compaction();
+            if healed < page.bad.len() as u64 && compaction.borrow().running {
+                let ended = compaction.wait_for(|compaction| !compaction.running);
+                let _ = tokio::time::timeout_at(until.into(), ended).await; // it is asked for again
+                return Ok(Some(span));
+            }
+            let Some(next) = page.next else { return Ok(None) };
+            let leaf = record::parse_key(&next).map(|(token, ..)| Span::leaf_of(token).first);
+            // A leaf is gone on with to its end: else one with much in it would be begun for ever.
+            if let Some(leaf) = leaf.filter(|leaf| *leaf > span.first && clock::now() >= until) {
+                return Ok(Some(Span { first: leaf, leaves: span.end() - leaf }));
+            }
+            from = next;
+        }
+    }
+
+    /// Proves the records from a stored key on, a page of them, and heals the bad ones: returns how many.
+    async fn prove_page(&self, from: Vec<u8>, through: Token) -> Result<(Proven, u64), Failure> {
+        let page = {
+            let _turn = self.turn.lock().await;
+            self.node.intake.yield_to_requests().await;
+            let store = self.node.store.clone();
+            // Off the threads that serve requests: a page is thousands of cold records.
+            let page = tokio::task::spawn_blocking(move || store.prove(&from, through)).await;
+            let page = page.map_err(|_| errors::internal("the scrub was broken off"))?;
+            let page = page.map_err(|error| store_failure(&error))?;
+            let seconds = page.bytes as f64 / self.pace.bytes_per_second.max(1) as f64;
+            tokio::time::sleep(Duration::from_secs_f64(seconds)).await;
+            page
+        };
+        let key = |stored_key: &Bytes| {
+            let (_, keyspace, key) = record::parse_key(stored_key)?;
+            Key::new(keyspace, Bytes::copy_from_slice(key)).ok()
+        };
+        let bad: Vec<Key> = page.bad.iter().filter_map(key).collect();
+        let copies = corrupt::in_background(&self.node, &bad).await;
+        let mut unhealed: BTreeMap<KeyspaceId, Vec<u32>> = BTreeMap::new();
+        for (key, copy) in bad.iter().zip(copies) {
+            if !copy.is_ok_and(|copy| !copy.is_partial()) {
+                let shown = self.node.store.show_damage(key.clone()).await;
+                let shown = shown.map_err(|_| errors::storage_dropped())?;
+                shown.map_err(|error| store_failure(&error))?;
+                let leaf = Span::leaf_of(key.token()).first;
+                unhealed.entry(key.keyspace()).or_default().push(leaf);
+            }
+        }
+        let healed = bad.len() - unhealed.values().map(Vec::len).sum::<usize>();
+        for (keyspace, leaves) in unhealed {
+            self.tree.rebuild(keyspace, leaves).await?;
+        }
+        Ok((page, healed as u64))
+    }
+
+    /// Starts scrubs, or says how they are going, on every node or on one.
+    pub async fn everywhere(&self, request: ScrubRequest) -> Result<ScrubReply, Failure> {
+        let ask = ScrubCall { start: request.start };
+        let understand = |answer| match answer {
+            answer::Body::Scrub(view) => Some(view),
+            _ => None,
+        };
+        let (body, here) = (call::Body::Scrub(ask), || self.here(ask));
+        let answers = survey::ask(&self.node, &request.node, body, here, understand).await?;
+        let view = |(node, outcome): (String, Result<ScrubView, String>)| {
+            outcome.unwrap_or_else(|error| ScrubView { node, error, ..Default::default() })
+        };
+        Ok(ScrubReply { nodes: answers.into_iter().map(view).collect() })
+    }
+
+    /// The same on this node alone.
+    pub fn here(&self, ask: ScrubCall) -> ScrubView {
+        if ask.start {
+            self.start();
+        }
+        ScrubView { node: self.node.name(), ..self.view().clone() }
+    }
+
+    fn view(&self) -> MutexGuard<'_, ScrubView> {
+        self.view.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_next_scrub_is_due_a_cycle_after_the_last_whatever_the_wall_clock_did() {
+        let cycle = Cycle { full_at_ms: 5_000, counted_from_ms: 5_000 };
+        let every = Some(Duration::from_secs(10));
+        assert_eq!(cycle.due_at_ms(every, 6_000), Some(15_000));
+        assert_eq!(cycle.due_at_ms(every, 90_000), Some(15_000), "overdue, so at once");
+        assert_eq!(cycle.due_at_ms(every, 1_000), Some(11_000), "set back");
+        assert_eq!(cycle.due_at_ms(None, 6_000), None);
+    }
+}

@@ -1,0 +1,277 @@
+//! Removes expired records in keyspaces with a maximum TTL, without the agreement of all members. Drives
+//! `dynamo::reap`.
+
+use super::merkle_tree::Tree;
+use futures_util::future::join_all;
+use kvd_cluster::node::lane::Lane;
+use kvd_cluster::node::wire::key_from_peer;
+use kvd_cluster::node::{Cluster, Node};
+use kvd_core::id::{KeyspaceId, Uid};
+use kvd_core::key::Key;
+use kvd_core::membership::feature::Feature;
+use kvd_core::placement::layout::Keyspace;
+use kvd_core::placement::preference;
+use kvd_core::repair::merkle::Digest;
+use kvd_core::repair::reap::{self, Report};
+use kvd_net::errors::{self, Failure};
+use kvd_runtime::clock;
+use kvd_storage::{Store, StoreError};
+use proto::v1::{ReapAnswer, ReapCall, Tombstone, answer, call};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The interval between rounds.
+const EVERY: Duration = Duration::from_secs(1);
+
+/// The interval after a round that had to keep records, unless more records become due earlier.
+const RETRY_EVERY: Duration = Duration::from_secs(10);
+
+/// The number of keys that are removed together.
+const KEYS_MAX: usize = 2048;
+
+/// The number of keys in one call to another replica.
+pub(super) const CALL_KEYS_MAX: usize = 512;
+
+/// A replica that takes longer to report is not asked again in the same round.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The condition for removing the records of one keyspace.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Rule {
+    ttl_max_ms: u64,
+    replicas: u8,
+    /// Records that expired later are not considered.
+    through_ms: u64,
+    /// Whether a touch can extend a version on some replicas only.
+    needs_reports: bool,
+}
+
+/// A record that is old enough, as far as this replica knows.
+struct Candidate {
+    key: Key,
+    digest: Digest,
+    rule: Rule,
+    reports: Vec<Report>,
+}
+
+/// One pass over the expiry index.
+struct Round<'a> {
+    node: &'a Node,
+    tree: &'a Tree,
+    cluster: &'a Cluster,
+    rules: &'a BTreeMap<KeyspaceId, Rule>,
+    /// Taken before any replica is asked.
+    now_ms: u64,
+    /// The members that can be asked for reports.
+    responsive: BTreeSet<Uid>,
+    has_kept_records: bool,
+}
+
+/// Runs until the node stops.
+pub async fn run(node: Arc<Node>, tree: Arc<Tree>) {
+    let mut postponed = None;
+    loop {
+        tokio::time::sleep(EVERY).await;
+        let Ok(cluster) = node.cluster() else { continue };
+        let now_ms = clock::now_ms();
+        let responsive = cluster.peers.keys().copied().filter(|uid| cluster.is_usable(*uid));
+        let responsive: BTreeSet<Uid> = responsive.collect();
+        let all_report = responsive.len() == cluster.peers.len() && node.vote.is_given();
+        let rules = cluster.layout.keyspaces().iter().filter_map(|(id, keyspace)| {
+            Some((*id, Rule::of(keyspace, &node, &cluster, now_ms, all_report)?))
+        });
+        let rules: BTreeMap<KeyspaceId, Rule> = rules.collect();
+        if postponed.as_ref().is_some_and(|(last, until)| *last == rules && clock::now() < *until) {
+            continue;
+        }
+        let mut round = Round {
+            node: &node,
+            tree: &tree,
+            cluster: &cluster,
+            rules: &rules,
+            now_ms,
+            responsive,
+            has_kept_records: false,
+        };
+        // A storage error stops the node.
+        let _ = round.run().await;
+        postponed = round.has_kept_records.then(|| (rules, clock::now() + RETRY_EVERY));
+    }
+}
+
+/// Reports the horizons of this node's records to another replica, which has the layout of `cluster`.
+pub(super) async fn report(
+    node: &Node,
+    tree: &Tree,
+    cluster: &Cluster,
+    keys: Vec<Tombstone>,
+) -> Result<ReapAnswer, Failure> {
+    let keys = keys.into_iter().map(|it| key_from_peer(it.keyspace, it.key));
+    let keys = keys.collect::<Result<Vec<Key>, Failure>>()?;
+    let had_vote = node.vote.is_given();
+    let horizons = tree.read(move |store| {
+        let horizon = |key| Ok(store.horizon(key)?.map_or(0, |(horizon_ms, _)| horizon_ms));
+        keys.iter().map(horizon).collect::<Result<Vec<u64>, StoreError>>()
+    });
+    let horizons_ms = horizons.await?;
+    // Under a newer layout, a record may be missing because it has moved.
+    if node.cluster()?.layout.id() != cluster.layout.id() {
+        return Err(errors::layout_stale());
+    }
+    let no_vote = !(had_vote && node.vote.is_given());
+    Ok(ReapAnswer { horizons_ms, no_vote, ..ReapAnswer::default() })
+}
+
+impl Rule {
+    /// `None` if nothing can be removed from this keyspace now.
+    fn of(
+        keyspace: &Keyspace,
+        node: &Node,
+        cluster: &Cluster,
+        now_ms: u64,
+        all_report: bool,
+    ) -> Option<Self> {
+        let ttl_max_ms = keyspace.ttl_max_ms;
+        let margin = Duration::from_millis(reap::clocks_may_differ_ms(ttl_max_ms));
+        if ttl_max_ms == 0 || !clocks_agree(cluster, margin) {
+            return None;
+        }
+        let needs_reports =
+            node.has_feature(Feature::ObjectMetadata) && !keyspace.is_linearizable();
+        let through_ms = match needs_reports {
+            false => reap::forgotten_through(ttl_max_ms, now_ms)?,
+            // While data moves, a majority of one replica set need not overlap a majority of the other.
+            true if !cluster.history.is_settled() => return None,
+            true => reap::horizon_limit_ms(ttl_max_ms, now_ms, all_report)?,
+        };
+        Some(Self { ttl_max_ms, replicas: keyspace.n, through_ms, needs_reports })
+    }
+}
+
+impl Round<'_> {
+    async fn run(&mut self) -> Result<(), Failure> {
+        let Some(through_ms) = self.rules.values().map(|rule| rule.through_ms).max() else {
+            return Ok(());
+        };
+        let mut after: Option<(u64, Key)> = None;
+        loop {
+            self.node.intake.yield_to_requests().await;
+            if self.node.intake.is_stopping() {
+                return Ok(());
+            }
+            let read = move |store: &Store| store.ended(after.as_ref(), through_ms, KEYS_MAX);
+            let page = self.tree.read(read).await?;
+            let Some(last) = page.last().cloned() else { return Ok(()) };
+            after = Some(last);
+            let mut candidates = self.candidates(page).await?;
+            self.collect_reports(&mut candidates).await;
+            let mut removals = Vec::with_capacity(candidates.len());
+            for Candidate { key, digest, rule, reports } in candidates {
+                if !rule.needs_reports
+                    || reap::may_forget(
+                        &reports,
+                        rule.replicas.into(),
+                        rule.ttl_max_ms,
+                        self.now_ms,
+                    )
+                {
+                    removals.push(self.node.store.reap(key, digest));
+                } else {
+                    self.has_kept_records = true;
+                }
+            }
+            join_all(removals).await;
+        }
+    }
+
+    /// The index is as old as the last checkpoint. Removing a newer write to the key would bring back what
+    /// that write replaced, so the current record decides, and its digest guards the removal.
+    async fn candidates(&mut self, page: Vec<(u64, Key)>) -> Result<Vec<Candidate>, Failure> {
+        let due = page.into_iter().filter_map(|(ends_ms, key)| {
+            let rule = *self.rules.get(&key.keyspace())?;
+            (ends_ms <= rule.through_ms).then_some((key, rule))
+        });
+        let due: Vec<(Key, Rule)> = due.collect();
+        let had_vote = self.node.vote.is_given();
+        let current = self.tree.read(move |store| {
+            let current = due.into_iter().map(|(key, rule)| match rule.needs_reports {
+                true => Ok((store.horizon(&key)?, key, rule)),
+                false => Ok((store.expiry(&key)?, key, rule)),
+            });
+            current.collect::<Result<Vec<_>, StoreError>>()
+        });
+        let current = current.await?;
+        let votes = had_vote && self.node.vote.is_given();
+        let mut candidates = Vec::with_capacity(current.len());
+        for (record, key, rule) in current {
+            match record {
+                Some((horizon_ms, digest)) if horizon_ms <= rule.through_ms => {
+                    let reports = vec![Report { horizon_ms, votes }];
+                    candidates.push(Candidate { key, digest, rule, reports });
+                }
+                Some(_) => self.has_kept_records = true,
+                None => {}
+            }
+        }
+        Ok(candidates)
+    }
+
+    /// Adds the reports of each key's other replicas.
+    async fn collect_reports(&mut self, candidates: &mut [Candidate]) {
+        let mut indexes_by_peer: BTreeMap<Uid, Vec<usize>> = BTreeMap::new();
+        for (index, it) in candidates.iter_mut().enumerate().filter(|(_, it)| it.rule.needs_reports)
+        {
+            let replicas =
+                preference::homes(&self.cluster.layout, it.rule.replicas, it.key.token());
+            if !replicas.contains(&self.node.uid) {
+                it.reports.clear(); // a stray copy is handed over to the replicas instead
+                continue;
+            }
+            for peer in replicas.into_iter().filter(|uid| self.responsive.contains(uid)) {
+                indexes_by_peer.entry(peer).or_default().push(index);
+            }
+        }
+        let calls = indexes_by_peer.iter().flat_map(|(peer, indexes)| {
+            indexes.chunks(CALL_KEYS_MAX).map(move |indexes| (*peer, indexes))
+        });
+        let calls: Vec<(Uid, &[usize])> = calls.collect();
+        let requests = calls.iter().map(|(peer, indexes)| {
+            let keys = indexes.iter().map(|index| &candidates[*index].key);
+            let keys = keys.map(|key| Tombstone {
+                keyspace: key.keyspace().0,
+                key: key.bytes().clone(),
+                ..Tombstone::default()
+            });
+            request_reports(self.cluster, *peer, keys.collect())
+        });
+        let responses = join_all(requests.collect::<Vec<_>>()).await;
+        for ((peer, indexes), response) in calls.into_iter().zip(responses) {
+            let Some(ReapAnswer { horizons_ms, no_vote, .. }) = response else {
+                self.responsive.remove(&peer);
+                continue;
+            };
+            for (index, horizon_ms) in indexes.iter().zip(horizons_ms) {
+                candidates[*index].reports.push(Report { horizon_ms, votes: !no_vote });
+            }
+        }
+    }
+}
+
+async fn request_reports(cluster: &Cluster, from: Uid, keys: Vec<Tombstone>) -> Option<ReapAnswer> {
+    let (count, bytes) = (keys.len(), keys.iter().map(|it| it.key.len()).sum());
+    let layout_id = cluster.layout.id().to_bytes().to_vec().into();
+    let request = ReapCall { tombstones: keys, horizons: true, layout_id, ..ReapCall::default() };
+    let (body, deadline) = (call::Body::Reap(request), clock::now() + REPORT_TIMEOUT);
+    match cluster.peers.get(&from)?.call_on(Lane::Bulk, body, bytes, deadline).await {
+        Ok(answer::Body::Reap(answer)) if answer.horizons_ms.len() == count => Some(answer),
+        _ => None,
+    }
+}
+
+/// Whether this node's clock is within half of `margin` of a majority of the members' clocks.
+fn clocks_agree(cluster: &Cluster, margin: Duration) -> bool {
+    let differs = cluster.peers.values().map(|peer| peer.clock_differs_by());
+    let agree = 1 + differs.flatten().filter(|by| *by <= margin / 2).count();
+    2 * agree > cluster.peers.len() + 1
+}

@@ -1,0 +1,80 @@
+//! Errors that the listener reports itself, outside any request handler.
+
+use crate::errors::{self, Failure};
+use futures_util::FutureExt;
+use kvd_runtime::panics;
+use proto::v1::{ErrorCode, ErrorDetail, Outcome};
+use std::time::Duration;
+
+const UPLOAD_TIMED_OUT: &str = "the request body did not arrive in time";
+
+/// The client did not finish sending its request, so the handler has not acted on it.
+pub fn upload_timed_out(limit: Duration) -> Failure {
+    let why = format!("the upload was still incomplete after {limit:?}");
+    let mut failure = errors::argument(UPLOAD_TIMED_OUT, why);
+    failure.advice = "retry over a faster connection, or send a smaller request".into();
+    failure
+}
+
+/// Whether this is [`upload_timed_out`], which has its own HTTP status.
+pub fn is_upload_timeout(failure: &ErrorDetail) -> bool {
+    failure.code() == ErrorCode::ArgumentInvalid && failure.what == UPLOAD_TIMED_OUT
+}
+
+/// The handler was still running at the time limit. A write continues in the background.
+pub fn timed_out(limit: Duration) -> Failure {
+    let why = format!("receiving and processing it took longer than {limit:?}");
+    with_unknown_outcome(ErrorCode::QuorumUnmet, "the request timed out", why)
+}
+
+/// The handler panicked at an unknown point of its work.
+pub fn panicked() -> Failure {
+    let why = "this is a bug in kvd; the node's log has the details".into();
+    let mut failure =
+        with_unknown_outcome(ErrorCode::Internal, "the request hit an internal error", why);
+    failure.advice = "report the bug, and read the key to see whether a write was applied".into();
+    failure
+}
+
+/// Runs the work of a request, and turns a panic in it into [`panicked`].
+pub fn contain<T>(
+    work: impl Future<Output = Result<T, Failure>>,
+) -> impl Future<Output = Result<T, Failure>> {
+    panics::contain(Box::pin(work)).map(|outcome| outcome.unwrap_or_else(|_| Err(panicked())))
+}
+
+/// A web page on another origin sent the request. Browsers do not always name that origin.
+pub fn cross_origin(origin: Option<&str>) -> Failure {
+    let why = match origin {
+        Some(origin) => format!("the request came from a web page at {origin:?}"),
+        None => "the request came from a web page on another origin".into(),
+    };
+    let advice = "to allow that page, add its origin to --allowed-origins on the node";
+    forbidden("cross-origin request rejected", why, advice)
+}
+
+/// A browser reached the node under a name that an attacker could control.
+pub fn unknown_host(host: &str) -> Failure {
+    let why = format!("a browser used the unknown host {host:?}, which may be DNS rebinding");
+    let advice = "use the node's IP address, or add the name to --allowed-hosts on the node";
+    forbidden("host name not allowed", why, advice)
+}
+
+fn forbidden(what: &str, why: String, advice: &str) -> Failure {
+    let mut failure = errors::argument(what, why);
+    failure.code = ErrorCode::NotPermitted.into();
+    failure.advice = advice.into();
+    failure
+}
+
+fn with_unknown_outcome(code: ErrorCode, what: &str, why: String) -> Failure {
+    Box::new(ErrorDetail {
+        code: code.into(),
+        what: what.into(),
+        why,
+        state: "the write may or may not have been applied (outcome: unknown)".into(),
+        advice: "retry; for a write, use the same context and request id".into(),
+        outcome: Outcome::Unknown.into(),
+        ..Default::default()
+    })
+}

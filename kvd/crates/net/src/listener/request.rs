@@ -1,0 +1,154 @@
+//! Rules that apply to every request on every path, around its handler.
+
+use super::browser::BrowserPolicy;
+use super::failures;
+use super::protocol::Protocol;
+use super::timeout::grpc_timeout;
+use crate::errors::{self, Failure};
+use bytes::Bytes;
+use http::header::CONTENT_LENGTH;
+use http::{Method, Request, Response};
+use http_body::{Body as HttpBody, Frame, SizeHint};
+use kvd_runtime::{clock, panics};
+use std::convert::Infallible;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
+use tokio::time::timeout_at;
+use tonic::Status;
+use tonic::body::Body;
+use tower::{Service, ServiceExt};
+
+/// Time limit from a request's headers to its response's headers. Longer than any request deadline.
+const ANSWER_MAX: Duration = Duration::from_secs(90);
+
+/// A service that responds to every request.
+pub trait Handler:
+    Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send>
+    + Clone
+    + Send
+    + Sync
+    + 'static
+{
+}
+
+impl<S> Handler for S where
+    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send>
+        + Clone
+        + Send
+        + Sync
+        + 'static
+{
+}
+
+/// Responds to one request. Failures are reported in the protocol that the request uses.
+pub(super) async fn handle(
+    handler: impl Handler,
+    browsers: Arc<BrowserPolicy>,
+    request: Request<Body>,
+) -> Response<Body> {
+    let protocol = Protocol::of(&request);
+    let is_read = protocol.is_read(&request);
+    let refuse =
+        |failure| protocol.refuse(&if is_read { errors::of_a_read(failure) } else { failure });
+    let is_head = request.method() == Method::HEAD;
+    let mut response = match browsers.check(&request) {
+        Ok(sender) => {
+            let mut response = match sender.preflight(&request) {
+                Some(response) => response,
+                None => with_time_limit(handler, protocol, request).await.unwrap_or_else(refuse),
+            };
+            sender.add_headers(response.headers_mut());
+            response
+        }
+        Err(failure) => refuse(failure),
+    };
+    if is_head {
+        remove_body(&mut response);
+    }
+    response
+}
+
+/// Turns a response to GET into a response to HEAD. hyper does this only for HTTP/1.1.
+fn remove_body(response: &mut Response<Body>) {
+    let body = std::mem::take(response.body_mut());
+    if let Some(length @ 1..) = body.size_hint().exact() {
+        response.headers_mut().entry(CONTENT_LENGTH).or_insert(length.into());
+    }
+}
+
+async fn with_time_limit(
+    handler: impl Handler,
+    protocol: Protocol,
+    request: Request<Body>,
+) -> Result<Response<Body>, Failure> {
+    let started = clock::now();
+    let limit = grpc_timeout(request.headers()).map_or(ANSWER_MAX, |it| it.min(ANSWER_MAX));
+    let deadline = started + limit;
+    let request = match protocol {
+        Protocol::Grpc => request,
+        Protocol::Http => request.map(|body| Body::new(Upload { body, deadline, limit })),
+    };
+    let mut response = pin!(call(handler, protocol, request));
+    if let Ok(response) = timeout_at(deadline.into(), &mut response).await {
+        return response;
+    }
+    match protocol {
+        Protocol::Grpc => Ok(Status::cancelled("Timeout expired").into_http()),
+        // A handler that is waiting for the body now fails by itself, and knows that it stored nothing.
+        // Any other is bounded by its own deadline, and its response is more precise than "unknown".
+        Protocol::Http => timeout_at((started + ANSWER_MAX).into(), response)
+            .await
+            .unwrap_or_else(|_| Err(failures::timed_out(ANSWER_MAX))),
+    }
+}
+
+async fn call(
+    handler: impl Handler,
+    protocol: Protocol,
+    request: Request<Body>,
+) -> Result<Response<Body>, Failure> {
+    // These calls change the node's membership in place, so a panic in them must abort.
+    let is_fail_stop = protocol.is_from_peer(&request);
+    let response = pin!(handler.oneshot(request));
+    let Ok(response) = match is_fail_stop {
+        true => response.await,
+        false => panics::contain(response).await.map_err(|_| failures::panicked())?,
+    };
+    Ok(response)
+}
+
+/// A request body that fails instead of waiting past its deadline. It needs no timer, because
+/// [`with_time_limit`] wakes the reading task at that deadline.
+struct Upload {
+    body: Body,
+    deadline: Instant,
+    limit: Duration,
+}
+
+impl HttpBody for Upload {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        match Pin::new(&mut self.body).poll_frame(context) {
+            Poll::Pending if clock::now() >= self.deadline => {
+                let failure = failures::upload_timed_out(self.limit);
+                Poll::Ready(Some(Err(proto::error::status(&failure))))
+            }
+            frame => frame,
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}

@@ -1,0 +1,101 @@
+//! How long clients wait for an answer: what they say in the request, what its `grpc-timeout` says, or
+//! the shorter of both.
+
+use http::{Extensions, HeaderMap};
+use kvd_runtime::clock;
+use std::time::{Duration, Instant};
+
+/// An answer is to be there a twentieth of the time before the client gives up, and no more than this:
+/// it says more than that the time is over.
+const SOONER_MAX: Duration = Duration::from_millis(250);
+
+/// When a client wants the answer to its request. In the extensions of requests that say so.
+#[derive(Clone, Copy, Debug)]
+pub struct AnswerBy(Instant);
+
+impl AnswerBy {
+    /// As the headers of a request say that has just begun to arrive.
+    pub fn of(headers: &HeaderMap) -> Option<Self> {
+        let timeout = grpc_timeout(headers)?;
+        Some(Self(clock::now() + timeout.saturating_sub(SOONER_MAX.min(timeout / 20))))
+    }
+}
+
+/// The value of a request's `grpc-timeout` header, if it has a valid one.
+pub(super) fn grpc_timeout(headers: &HeaderMap) -> Option<Duration> {
+    parse(headers.get("grpc-timeout")?.to_str().ok()?)
+}
+
+/// The time there is from now on for a request that came with this, milliseconds, `asked` being what is
+/// said in it; 0: as much as the node gives.
+pub fn timeout_ms(from: &Extensions, asked: u32) -> u32 {
+    let answer_by = from.get::<AnswerBy>();
+    shorter(asked, answer_by.map(|answer_by| answer_by.0.saturating_duration_since(clock::now())))
+}
+
+fn shorter(asked: u32, left: Option<Duration>) -> u32 {
+    let left = left.map(|left| u32::try_from(left.as_millis()).unwrap_or(u32::MAX).max(1));
+    match (asked, left) {
+        (0, left) => left.unwrap_or(0),
+        (asked, left) => left.map_or(asked, |left| left.min(asked)),
+    }
+}
+
+/// A `grpc-timeout`: at most eight digits, and a unit.
+fn parse(text: &str) -> Option<Duration> {
+    let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
+    if digits.len() > 8 || !digits.bytes().all(|digit| digit.is_ascii_digit()) {
+        return None;
+    }
+    let number: u64 = digits.parse().ok()?;
+    Some(match unit {
+        "H" => Duration::from_secs(number * 3600),
+        "M" => Duration::from_secs(number * 60),
+        "S" => Duration::from_secs(number),
+        "m" => Duration::from_millis(number),
+        "u" => Duration::from_micros(number),
+        "n" => Duration::from_nanos(number),
+        _ => return None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_timeout_is_read_as_grpc_writes_it() {
+        for (text, ms) in
+            [("2S", 2000), ("300m", 300), ("1M", 60_000), ("30000000u", 30_000), ("0n", 0)]
+        {
+            assert_eq!(parse(text), Some(Duration::from_millis(ms)), "{text}");
+        }
+        assert_eq!(parse("99999999H"), Some(Duration::from_secs(99_999_999 * 3600)));
+        for text in ["", "S", "+1S", "-1S", "1", "1s", "123456789m", "1 S", "1é"] {
+            assert_eq!(parse(text), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn the_shorter_of_two_counts_and_the_nodes_own_only_where_none_is_given() {
+        let ms = |ms| Some(Duration::from_millis(ms));
+        assert_eq!([shorter(0, None), shorter(500, None), shorter(0, ms(300))], [0, 500, 300]);
+        assert_eq!([shorter(500, ms(300)), shorter(200, ms(300))], [300, 200]);
+        assert_eq!(shorter(0, ms(0)), 1, "0 would be the node's own");
+        assert_eq!(shorter(0, Some(Duration::MAX)), u32::MAX);
+    }
+
+    #[test]
+    fn the_answer_is_there_before_the_client_gives_up() {
+        let headers = |timeout: &'static str| {
+            HeaderMap::from_iter([("grpc-timeout".parse().unwrap(), timeout.parse().unwrap())])
+        };
+        for (text, ms) in [("300m", 285), ("30S", 29_750)] {
+            let now = clock::now();
+            let AnswerBy(until) = AnswerBy::of(&headers(text)).unwrap();
+            assert!(until >= now + Duration::from_millis(ms));
+            assert!(until <= clock::now() + Duration::from_millis(ms));
+        }
+        assert!(AnswerBy::of(&HeaderMap::new()).is_none());
+    }
+}

@@ -1,0 +1,39 @@
+//! How threads are scheduled as load comes and goes. In a process of its own, since that is of the whole process.
+#![cfg(target_os = "linux")]
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+use kvd_net::listener::admission::Intake;
+use kvd_runtime::preemption;
+use rustix::process::{getpriority_process, setpriority_process};
+use std::sync::Arc;
+use std::time::Duration;
+use thread_priority::NormalThreadSchedulePolicy::{Batch, Other};
+use thread_priority::{ThreadSchedulePolicy::Normal, thread_schedule_policy};
+
+#[tokio::test]
+async fn threads_wait_their_turn_only_among_many_requests_and_stay_as_nice() {
+    let niceness = (getpriority_process(None).unwrap() + 5).min(19);
+    setpriority_process(None, niceness).unwrap();
+    let policy = || {
+        preemption::follow();
+        assert_eq!(getpriority_process(None), Ok(niceness));
+        thread_schedule_policy().unwrap()
+    };
+    let (intake, usual) = (Arc::new(Intake::default()), policy());
+    let ask_often = || (0..1000).for_each(|_| drop(intake.admit().unwrap()));
+    ask_often();
+    assert_eq!(policy(), usual, "one at a time is no load");
+
+    let _under_way: Vec<_> = (0..8).map(|_| intake.admit().unwrap()).collect();
+    assert_eq!(policy(), usual, "nor are a few that hang");
+    ask_often();
+    assert_eq!(policy(), if usual == Normal(Other) { Normal(Batch) } else { usual });
+
+    tokio::spawn(Arc::clone(&intake).adjust());
+    let is_over = async {
+        while policy() != usual {
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(30), is_over).await.unwrap();
+}

@@ -1,0 +1,23 @@
+//! Process-wide services that the other crates of the daemon share.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | [`clock`] | The only source of time and randomness |
+//! | [`logging`] | Log setup and filters |
+//! | [`stderr`] | Non-blocking standard error |
+//! | [`metrics`] | Counters and latency histograms |
+//! | [`panics`] | The panic policy |
+//! | [`threads`] | The thread pool for client requests |
+//! | [`preemption`] | Batch scheduling under load |
+//! | [`permissions`] | Owner-only file modes |
+//! | [`systemd`] | Readiness notification |
+
+pub mod clock;
+pub mod logging;
+pub mod metrics;
+pub mod panics;
+pub mod permissions;
+pub mod preemption;
+pub mod stderr;
+pub mod systemd;
+pub mod threads;

@@ -1,0 +1,80 @@
+//! Log setup and filters.
+
+use crate::stderr::{self, LogFormat};
+
+/// Log targets of released versions, and the modules that now contain their code. More specific
+/// targets come first.
+const RELEASED_TARGETS: [(&str, &[&str]); 20] = [
+    ("kvd::access", &["kvd_net::access"]),
+    ("kvd::cluster::change", &["kvd_maintenance::change"]),
+    ("kvd::cluster::heal", &["kvd_maintenance::repair"]),
+    ("kvd::cluster::link", &["kvd_cluster::link"]),
+    ("kvd::cluster::members", &["kvd_cluster::membership"]),
+    ("kvd::cluster::moves", &["kvd_maintenance::rebalance"]),
+    ("kvd::cluster::node", &["kvd_cluster::node"]),
+    ("kvd::cluster::operate", &["kvd_maintenance::admin"]),
+    ("kvd::cluster::replica", &["kvd_cluster::replica"]),
+    ("kvd::cluster::request", &["kvd_coordinator", "kvd_cluster::proposer"]),
+    ("kvd::cluster", &["kvd_cluster", "kvd_coordinator", "kvd_maintenance"]),
+    ("kvd::door", &["kvd_net::listener"]),
+    ("kvd::panics", &["kvd_runtime::panics"]),
+    ("kvd::preemption", &["kvd_runtime::preemption"]),
+    ("kvd::stderr", &["kvd_runtime::stderr"]),
+    ("kvd::storage", &["kvd_storage"]),
+    ("kvd::supervisor", &["kvd_runtime::systemd"]),
+    ("kvd::telemetry", &["kvd_cluster::node::events", "kvd_net::spans"]),
+    ("kvd::threads", &["kvd_runtime::threads"]),
+    ("kvd::tls", &["kvd_net::tls"]),
+];
+
+/// Starts logging to standard error. `filter` is a tracing filter such as `info` or `kvd=debug`.
+/// Targets match by prefix, so `kvd` covers every crate of the daemon.
+pub fn start(format: LogFormat, filter: &str) -> Result<(), String> {
+    let filter = tracing_subscriber::EnvFilter::try_new(with_current_targets(filter))
+        .map_err(|error| format!("{filter:?} is not a log filter: {error}"))?;
+    stderr::looks_like(format);
+    let logs = tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_writer(|| stderr::Stderr)
+        // It would print them, and panic where that fails.
+        .log_internal_errors(false);
+    let started = match format {
+        LogFormat::Text => logs.with_target(false).with_ansi(false).try_init(),
+        LogFormat::Json => logs.json().try_init(),
+    };
+    started.map_err(|error| error.to_string())
+}
+
+/// Translates the targets of released versions, which would otherwise match nothing. A target below
+/// one of [`RELEASED_TARGETS`] selects that whole subsystem.
+fn with_current_targets(filter: &str) -> String {
+    let directives = filter.split(',').map(|directive| {
+        let (target, rest) =
+            directive.split_at(directive.find(['=', '[']).unwrap_or(directive.len()));
+        match RELEASED_TARGETS.iter().find(|(released, _)| target.starts_with(released)) {
+            Some((_, current)) => {
+                current.iter().map(|target| format!("{target}{rest}")).collect::<Vec<_>>().join(",")
+            }
+            None => directive.to_owned(),
+        }
+    });
+    directives.collect::<Vec<_>>().join(",")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn filters_written_for_released_versions_select_the_same_subsystems() {
+        for (released, current) in [
+            ("kvd=debug,info", "kvd=debug,info"),
+            ("kvd::api=trace,h2=off", "kvd::api=trace,h2=off"),
+            ("warn,kvd::storage=debug", "warn,kvd_storage=debug"),
+            ("kvd::cluster::heal::hints", "kvd_maintenance::repair"),
+            ("kvd::cluster=off", "kvd_cluster=off,kvd_coordinator=off,kvd_maintenance=off"),
+        ] {
+            assert_eq!(with_current_targets(released), current);
+        }
+    }
+}

@@ -1,0 +1,186 @@
+//! The panic policy: a panic fails one request if shared state is known to be sound, and otherwise
+//! aborts the process.
+//!
+//! Aborting is the default, because a node in an unknown state must not keep serving as a replica. But
+//! clients and peers retry on other nodes, so a request that always panics could stop the whole cluster.
+//! A panic is therefore contained if both of these conditions hold:
+//!
+//! - It happens inside [`contain`]. Storage threads, background loops and the tasks that change the
+//!   cluster never run there.
+//! - It is not raised by a module that maintains shared state, even if a request called that module, nor
+//!   by anything that runs under a [`fail_stop`] guard.
+//!
+//! Unwinding then drops the request's state, as a timeout or a client disconnect would.
+
+use crate::stderr;
+use std::backtrace::{Backtrace, BacktraceStatus};
+use std::cell::Cell;
+use std::future::poll_fn;
+use std::marker::PhantomData;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::Pin;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::Poll;
+
+/// The source paths, relative to the `kvd` directory, in which a panic can be contained. A new module is
+/// fail-stop until it is listed here.
+const REQUEST_CODE: [&str; 13] = [
+    "crates/cluster/src/proposer",
+    "crates/cluster/src/replica/",
+    "crates/cluster/src/store_errors",
+    "crates/coordinator/",
+    "crates/core/",
+    "crates/maintenance/src/admin/",
+    "crates/maintenance/src/change/",
+    "crates/net/src/errors",
+    "crates/net/src/listener/failures.rs",
+    "crates/net/src/listener/protocol.rs",
+    "crates/net/src/listener/timeout.rs",
+    "crates/net/src/listener/trace.rs",
+    "src/api/",
+];
+
+static CONTAINED: AtomicU64 = AtomicU64::new(0);
+
+thread_local! {
+    /// Whether this thread is inside [`contain_sync`].
+    static IS_CONTAINING: Cell<bool> = const { Cell::new(false) };
+    /// The panic that is unwinding. It is logged afterwards, when the thread holds no locks.
+    static REPORT: Cell<Option<Report>> = const { Cell::new(None) };
+}
+
+/// The work panicked, and the panic has been logged and counted.
+#[derive(Clone, Copy, Debug)]
+pub struct Panicked;
+
+struct Report {
+    location: String,
+    reason: String,
+    backtrace: Backtrace,
+}
+
+/// Installs the policy. `is_handled` returns whether the current thread catches its panics by other means.
+pub fn install_hook(is_handled: fn() -> bool) {
+    let print = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |info| {
+        if is_handled() {
+            return print(info);
+        }
+        match info.location() {
+            Some(location) if IS_CONTAINING.get() && can_contain(location.file()) => {
+                REPORT.set(Some(Report {
+                    location: location.to_string(),
+                    reason: info.payload_as_str().unwrap_or_default().to_owned(),
+                    backtrace: Backtrace::capture(),
+                }));
+            }
+            _ => {
+                print(info);
+                stderr::finish();
+                std::process::abort();
+            }
+        }
+    }));
+}
+
+/// Runs the work of a request, and catches a panic in it.
+pub fn contain<F: Future + Unpin>(
+    mut work: F,
+) -> impl Future<Output = Result<F::Output, Panicked>> {
+    poll_fn(move |context| match contain_sync(|| Pin::new(&mut work).poll(context)) {
+        Ok(poll) => poll.map(Ok),
+        Err(panicked) => Poll::Ready(Err(panicked)),
+    })
+}
+
+/// Like [`contain`], for synchronous work.
+pub fn contain_sync<T>(work: impl FnOnce() -> T) -> Result<T, Panicked> {
+    let outer = IS_CONTAINING.replace(true);
+    let outcome = catch_unwind(AssertUnwindSafe(work));
+    IS_CONTAINING.set(outer);
+    outcome.map_err(|_| {
+        CONTAINED.fetch_add(1, Ordering::Relaxed);
+        if let Some(Report { location, reason, backtrace }) = REPORT.take() {
+            let is_captured = backtrace.status() == BacktraceStatus::Captured;
+            let backtrace = is_captured.then(|| backtrace.to_string());
+            tracing::error!(location, reason, backtrace, "request handler panicked");
+        }
+        Panicked
+    })
+}
+
+/// Makes every panic on this thread abort until the guard is dropped, including one raised by a library.
+pub fn fail_stop() -> FailStop {
+    FailStop { was_containing: IS_CONTAINING.replace(false), _not_send: PhantomData }
+}
+
+/// The guard of [`fail_stop`]. It is not `Send`, so a task cannot hold it across an await.
+#[must_use]
+pub struct FailStop {
+    was_containing: bool,
+    _not_send: PhantomData<*const ()>,
+}
+
+impl Drop for FailStop {
+    fn drop(&mut self) {
+        IS_CONTAINING.set(self.was_containing);
+    }
+}
+
+/// The number of panics contained since the process started.
+pub fn contained() -> u64 {
+    CONTAINED.load(Ordering::Relaxed)
+}
+
+/// Fault injection for tests. If `KVD_INJECT_PANICS` is set, panics at the caller's location when `key` is
+/// `panic-at-POINT`. Without debug assertions this function is empty.
+#[track_caller]
+#[inline]
+pub fn inject(point: &str, key: &[u8]) {
+    #[cfg(debug_assertions)]
+    if key.strip_prefix(b"panic-at-") == Some(point.as_bytes())
+        && std::env::var_os("KVD_INJECT_PANICS").is_some()
+    {
+        panic!("injected panic at {point}");
+    }
+    #[cfg(not(debug_assertions))]
+    let _ = (point, key);
+}
+
+/// Whether a panic raised in this source file can be contained. Libraries have no node state of their own.
+fn can_contain(file: &str) -> bool {
+    let source_root = file!().trim_end_matches("crates/runtime/src/panics.rs");
+    let own = file.strip_prefix(source_root);
+    own.is_none_or(|path| REQUEST_CODE.iter().any(|prefix| path.starts_with(prefix)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::path::Path;
+
+    #[test]
+    fn a_fail_stop_guard_suspends_containment() {
+        let states = contain_sync(|| {
+            let guard = fail_stop();
+            let guarded = IS_CONTAINING.get();
+            drop(guard);
+            [guarded, IS_CONTAINING.get()]
+        });
+        assert_eq!((states.unwrap(), IS_CONTAINING.get()), ([false, true], false));
+    }
+
+    #[test]
+    fn modules_with_shared_state_are_fail_stop() {
+        for file in ["storage/src/lib.rs", "cluster/src/node/lane.rs", "runtime/src/stderr.rs"] {
+            assert!(!can_contain(&format!("kvd/crates/{file}")), "{file}");
+        }
+        assert!(!can_contain("kvd/src/server.rs"));
+        assert!(can_contain("kvd/crates/coordinator/src/put.rs"));
+        assert!(can_contain("/registry/bytes/src/bytes.rs"));
+        for prefix in REQUEST_CODE {
+            let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(prefix);
+            assert!(path.exists() || path.with_extension("rs").exists(), "{prefix} has moved");
+        }
+    }
+}

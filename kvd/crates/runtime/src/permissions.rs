@@ -1,0 +1,64 @@
+//! Owner-only permissions for a node's files, which contain user data and the cluster secret.
+
+use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::path::Path;
+
+/// The permission bits of the group and of other users.
+const NOT_OWNER: u32 = 0o077;
+
+/// Marks a directory that several users share, such as `/tmp`.
+const STICKY: u32 = 0o1000;
+
+/// Options that create a file with mode 0600.
+pub fn private_file() -> OpenOptions {
+    let mut options = File::options();
+    options.mode(0o600);
+    options
+}
+
+/// Creates a directory with mode 0700 unless it exists. Missing parents get the default mode, because
+/// they are not the node's alone.
+pub fn create_private_dir(path: &Path) -> io::Result<()> {
+    path.parent().map_or(Ok(()), fs::create_dir_all)?;
+    DirBuilder::new().recursive(true).mode(0o700).create(path)
+}
+
+/// Removes group and other permissions from the entries of `dir` that `is_ours` accepts, and from `dir`
+/// itself if it contains nothing else. Skips symbolic links in `dir` and whatever another user owns,
+/// such as the root of a volume. A failure is only logged, because some file systems have no permissions.
+pub fn restrict(dir: &Path, is_ours: impl Fn(&str) -> bool) {
+    match restrict_entries(dir, is_ours) {
+        Ok(0) => {}
+        Ok(changed) => {
+            tracing::info!(dir = %dir.display(), changed, "restricted file permissions to the owner");
+        }
+        Err(error) => {
+            tracing::warn!(dir = %dir.display(), %error, "failed to restrict file permissions");
+        }
+    }
+}
+
+/// Returns the number of files and directories changed.
+fn restrict_entries(dir: &Path, is_ours: impl Fn(&str) -> bool) -> io::Result<usize> {
+    let (mut changed, mut is_shared) = (0, false);
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        if !entry.file_name().to_str().is_some_and(&is_ours) {
+            is_shared = true;
+        } else if entry.file_type()?.is_file() {
+            changed += usize::from(restrict_one(&entry.path())?);
+        }
+    }
+    Ok(changed + usize::from(!is_shared && restrict_one(dir)?))
+}
+
+fn restrict_one(path: &Path) -> io::Result<bool> {
+    let metadata = fs::metadata(path)?;
+    let (mode, is_owned) = (metadata.mode(), metadata.uid() == rustix::process::geteuid().as_raw());
+    if !is_owned || mode & NOT_OWNER == 0 || mode & STICKY != 0 {
+        return Ok(false);
+    }
+    fs::set_permissions(path, Permissions::from_mode(mode & !NOT_OWNER)).map(|()| true)
+}

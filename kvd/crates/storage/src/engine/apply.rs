@@ -1,0 +1,280 @@
+//! What each kind of write that mints no dot makes of a record or a hint, within a group.
+
+use super::arcs::Change;
+use super::ballots::FACT_BALLOTS;
+use super::batch::Batch;
+use super::job::{Decided, Moved};
+use super::retire;
+use super::state::Inner;
+use super::totals::hint_key;
+use crate::error::StoreError;
+use crate::locks::{lock, read};
+use crate::record::{self, BadRecord, Placed};
+use crate::wal::Space;
+use bytes::Bytes;
+use kvd_core::id::Uid;
+use kvd_core::key::Key;
+use kvd_core::paxos::{Ask, Ballot, Register};
+use kvd_core::repair::merkle::Digest;
+use kvd_core::version::object::{Mine, Object, Outline};
+use kvd_runtime::clock;
+use std::sync::atomic::Ordering;
+
+pub(super) fn merge(
+    store: &Inner,
+    batch: &mut Batch,
+    key: &Key,
+    object: &Object,
+    makes_whole: bool,
+) -> Result<(), StoreError> {
+    let stored_key = Bytes::from(record::stored_key(key));
+    // What makes a copy whole may be no news but for its damage: that has to be looked at.
+    // A register that is only marked partial is rewritten too, and its outline lacks the request history.
+    let needs_record = makes_whole || (object.is_partial() && key.keyspace().is_linearizable());
+    let without_values = |placed: &Placed| placed.before_merge(object).filter(|_| !needs_record);
+    let local = batch.current(store, &stored_key, without_values)?;
+    let is_new = local.is_none();
+    if is_new && makes_whole {
+        return Ok(()); // it was given up meanwhile
+    }
+    let was_partial = local.as_ref().is_some_and(Object::is_partial);
+    let is_partial = (was_partial || object.is_partial()) && !makes_whole;
+    let mut copy = local.unwrap_or_default().with_partial(is_partial);
+    let is_news = match key.keyspace().is_linearizable() && !makes_whole {
+        false => copy.merge(object),
+        true => {
+            let mut register = Register::of(copy);
+            let is_news = register.learn(&Register::of(object.clone()));
+            copy = register.into_object();
+            is_news
+        }
+    };
+    if !is_news && is_partial == was_partial {
+        return Ok(()); // it is on disk already: a repair that raced another
+    }
+    if makes_whole && key.keyspace().is_linearizable() {
+        // What it had promised went with what was damaged.
+        let promised = Ballot { time: lock(&store.ballots).through, tag: u64::MAX };
+        copy = Register::of(copy).with_promise(promised).into_object();
+    }
+    if copy.clock().is_empty() && !is_partial {
+        batch.remove(stored_key);
+        return Ok(());
+    }
+    retire::note(store, key, &copy);
+    let amendment = match was_partial {
+        true => None, // the value in the log may be the corrupt one
+        false => batch.amendment(store, (Space::Records, &stored_key), &copy)?,
+    };
+    let bytes = amendment.unwrap_or_else(|| record::encode(&stored_key, &copy).into());
+    batch.record(stored_key, bytes, is_new);
+    Ok(())
+}
+
+/// Merges another replica's outline into a record in the log. Returns false, and changes nothing, if the
+/// merge needs that replica's object.
+pub(super) fn merge_outline(
+    store: &Inner,
+    batch: &mut Batch,
+    key: &Key,
+    outline: &Outline,
+) -> Result<bool, StoreError> {
+    let stored_key = Bytes::from(record::stored_key(key));
+    let stored = batch.stored(store, Space::Records, &stored_key)?;
+    let Some(local) = stored.and_then(|it| record::placed(&stored_key, &it)) else {
+        return Ok(false);
+    };
+    let Some(merged) = local.merged_with(outline) else { return Ok(false) };
+    if merged != local {
+        let pointer = merged.encode_amended(&stored_key);
+        batch.record(stored_key, pointer, false);
+    }
+    Ok(true)
+}
+
+/// Has a replica of a register promise or take something.
+pub(super) fn decide(
+    store: &Inner,
+    batch: &mut Batch,
+    key: &Key,
+    ask: Ask,
+) -> Result<Decided, StoreError> {
+    let stored_key = Bytes::from(record::stored_key(key));
+    let local = batch.current(store, &stored_key, |_| None)?;
+    if local.as_ref().is_some_and(Object::is_partial) {
+        return Err(StoreError::BadRecord); // nobody knows what it had promised
+    }
+    let is_new = local.is_none();
+    let held = Register::of(local.unwrap_or_default());
+    let mut ballots = lock(&store.ballots);
+    let next = match held.clone().answer(ask, ballots.floor) {
+        Ok(next) => next,
+        Err(refused) => return Ok(Err(refused)),
+    };
+    let fact = ballots.promise(next.promised().time);
+    drop(ballots);
+    if let Some(fact) = fact {
+        batch.fact(FACT_BALLOTS, fact);
+    }
+    let bytes = record::encode(&stored_key, next.object()).into();
+    batch.record(stored_key, bytes, is_new);
+    Ok(Ok(held))
+}
+
+pub(super) fn forget_ballots(store: &Inner, batch: &mut Batch, through: u64) {
+    let fact = lock(&store.ballots).forget(through);
+    if let Some(fact) = fact {
+        batch.fact(FACT_BALLOTS, fact);
+    }
+}
+
+/// Writes a record again, so that the segment it lies in can be given up; unless a newer state of the key
+/// has come meanwhile. In the log it is a write like any other: what comes after it is newer.
+pub(super) fn shift(store: &Inner, batch: &mut Batch, it: Moved) -> Result<(), StoreError> {
+    let Moved { space, key, place, record, as_of } = it;
+    let is_recent = batch.layer.of(space).contains_key(&key)
+        || read(&store.recent).record(space, &key).is_some();
+    // Whatever came since and is not recent any more was brought in since.
+    if !is_recent && as_of == Some(store.brought_in.load(Ordering::Acquire)) {
+        batch.write(space, key, record);
+        return Ok(());
+    }
+    // An amendment keeps the record in its place, and must move with it.
+    let stored = batch.stored(store, space, &key)?;
+    if let Some(pointer) = stored.filter(|stored| record::place(&key, stored) == Some(place)) {
+        let record = record::resolve(&key, pointer, Some(record));
+        batch.write(space, key, record);
+    }
+    Ok(())
+}
+
+/// A large record that is damaged in the log comes into the database as it is: it is unlike every whole copy
+/// from then on.
+pub(super) fn show_damage(store: &Inner, batch: &mut Batch, key: &Key) -> Result<(), StoreError> {
+    let stored_key = Bytes::from(record::stored_key(key));
+    let Some(found) = batch.newest(store, Space::Records, &stored_key)? else { return Ok(()) };
+    match record::open(&stored_key, found.clone()) {
+        Ok(_) => {} // healed, or written to, meanwhile
+        Err(BadRecord::Missing) => {
+            batch.write(Space::Records, stored_key, Bytes::from_static(record::NOTHING));
+        }
+        Err(_) => batch.write(Space::Records, stored_key, found),
+    }
+    Ok(())
+}
+
+/// Takes away a tombstone that every replica has, or a value whose time is over, or whatever this node is to hold no more. Its actor
+/// goes with it: the next write of the key is named by another.
+pub(super) fn reap(
+    store: &Inner,
+    batch: &mut Batch,
+    (key, digest): (&Key, Digest),
+    only_tombstone: bool,
+) -> Result<(), StoreError> {
+    let stored_key = Bytes::from(record::stored_key(key));
+    let Some(stored) = batch.stored(store, Space::Records, &stored_key)? else { return Ok(()) };
+    let there = record::derive(&stored_key, &stored);
+    if (there.is_over(clock::now_ms()) || !only_tombstone) && there.digest == digest {
+        if key.keyspace().is_linearizable()
+            && let Some(copy) = batch.current(store, &stored_key, |_| None)?
+        {
+            // An older proposal must not find the key as if nothing had been.
+            let register = Register::of(copy);
+            forget_ballots(store, batch, register.newest_time());
+            if only_tombstone && register.name().is_some() {
+                let fact = lock(&store.ballots).collect(key, register.newest_time());
+                batch.fact(FACT_BALLOTS, fact);
+            }
+        }
+        batch.remove(stored_key);
+    }
+    Ok(())
+}
+
+/// Merges an object into the hint for `target`. `mine` is the actor of a write that this node coordinated
+/// as a fallback.
+pub(super) fn keep_hint(
+    store: &Inner,
+    batch: &mut Batch,
+    (target, key): (Uid, &Key),
+    (object, mine): (&Object, Option<Mine>),
+    now_ms: u64,
+) -> Result<(), StoreError> {
+    let hint_key = hint_key(target, &record::stored_key(key));
+    let bytes_before = hint_bytes(store, batch, &hint_key)?;
+    let before = batch.newest(store, Space::Hints, &hint_key)?;
+    let mut kept =
+        before.map(|bytes| store.decode_or_damaged(&hint_key, bytes)).unwrap_or_default();
+    if !kept.merge(object) {
+        return Ok(());
+    }
+    if mine.is_some() {
+        kept = kept.with_mine(mine);
+    }
+    let amendment = batch.amendment(store, (Space::Hints, &hint_key), &kept)?;
+    if kept.is_partial() {
+        lost_hint(store, batch, target);
+        kept = kept.with_partial(false);
+    }
+    let bytes = amendment.unwrap_or_else(|| record::encode(&hint_key, &kept).into());
+    let bytes_now = hint_key.len() + record::length(&hint_key, &bytes);
+    let hint_bytes_max = store.options.hint_bytes_max;
+    let totals = batch.totals(store, target);
+    let after = totals.bytes + bytes_now as u64 - bytes_before as u64;
+    if after > hint_bytes_max {
+        totals.overflowed = true;
+        lock(&store.overflows).insert(target, clock::now());
+        return Err(StoreError::HintsFull);
+    }
+    if totals.keys == 0 {
+        totals.since_ms = now_ms;
+    }
+    totals.keys += u64::from(bytes_before == 0);
+    totals.bytes = after;
+    batch.changes.push(Change {
+        hint_key: hint_key.clone(),
+        keys: i64::from(bytes_before == 0),
+        bytes: bytes_now as i64 - bytes_before as i64,
+        now_ms,
+    });
+    batch.write(Space::Hints, hint_key, bytes);
+    Ok(())
+}
+
+/// What a hint counts for in the totals; 0 if there is none. An amendment does not change it.
+fn hint_bytes(store: &Inner, batch: &Batch, hint_key: &Bytes) -> Result<usize, StoreError> {
+    let stored = batch.stored(store, Space::Hints, hint_key)?;
+    Ok(stored.map_or(0, |stored| hint_key.len() + record::length(hint_key, &stored)))
+}
+
+/// What was kept of a key is damaged: what is missing there has to be found by comparing.
+fn lost_hint(store: &Inner, batch: &mut Batch, target: Uid) {
+    batch.totals(store, target).overflowed = true;
+    lock(&store.overflows).insert(target, clock::now());
+}
+
+pub(super) fn drop_hint(
+    store: &Inner,
+    batch: &mut Batch,
+    (target, key): (Uid, &Key),
+    digest: Option<Digest>,
+) -> Result<(), StoreError> {
+    let stored_key = record::stored_key(key);
+    let hint_key = hint_key(target, &stored_key);
+    let Some(bytes) = batch.newest(store, Space::Hints, &hint_key)? else { return Ok(()) };
+    let length = hint_bytes(store, batch, &hint_key)? as u64;
+    if let Some(digest) = digest {
+        match store.decode_or_damaged(&hint_key, bytes) {
+            kept if kept.is_partial() => lost_hint(store, batch, target),
+            kept if Digest::of(&stored_key, &kept) != digest => return Ok(()), // it has grown meanwhile
+            _ => {}
+        }
+    }
+    let totals = batch.totals(store, target);
+    totals.keys = totals.keys.saturating_sub(1);
+    totals.bytes = totals.bytes.saturating_sub(length);
+    let gone = Change { hint_key: hint_key.clone(), keys: -1, bytes: -(length as i64), now_ms: 0 };
+    batch.changes.push(gone);
+    batch.write(Space::Hints, hint_key, Bytes::new());
+    Ok(())
+}

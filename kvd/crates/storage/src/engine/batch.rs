@@ -1,0 +1,134 @@
+//! A group of writes while it is made. Each sees those before it; nobody else does until it is on disk.
+
+use super::arcs::Change;
+use super::job::Synced;
+use super::state::Inner;
+use super::totals::HintTotals;
+use crate::error::StoreError;
+use crate::locks::lock;
+use crate::recent::Layer;
+use crate::record::{self, Placed};
+use crate::shards::{SHARDS, shard_of};
+use crate::wal::{Entry, Group, Space};
+use bytes::Bytes;
+use kvd_core::id::Uid;
+use kvd_core::version::object::Object;
+use std::collections::BTreeMap;
+use tokio::sync::oneshot;
+
+/// A group being made: what goes to the log, its newest states, and who is to be told.
+#[derive(Default)]
+pub(super) struct Batch {
+    pub(super) log: Group,
+    pub(super) layer: Layer,
+    /// All of it in order, each with where in the group its value begins.
+    pub(super) written: Vec<(Entry, u64)>,
+    /// By how many records each file of the database grows; the numbers wrap.
+    pub(super) keys: [u64; SHARDS],
+    /// How much is kept for the nodes this group is about, once it is done.
+    pub(super) hints: BTreeMap<Uid, HintTotals>,
+    /// What changes of it, hint by hint.
+    pub(super) changes: Vec<Change>,
+    pub(super) synced: Vec<Synced>,
+    /// Who waits for a page of hints to be counted.
+    pub(super) counting: Vec<oneshot::Sender<Result<bool, StoreError>>>,
+    pub(super) checkpoints: Vec<Synced>,
+}
+
+impl Batch {
+    /// A key's newest copy, or what may stand for it: of a large one no value is read if `without_values`
+    /// makes do with what the database has. A bad record holds nothing: its actor is not used again,
+    /// and what is written now is a partial copy.
+    pub(super) fn current(
+        &self,
+        store: &Inner,
+        key: &Bytes,
+        without_values: impl FnOnce(&Placed) -> Option<Object>,
+    ) -> Result<Option<Object>, StoreError> {
+        if !self.layer.records.contains_key(key) {
+            let stored = store.stored(Space::Records, key).map_err(|error| store.stop(&error))?;
+            let Some(stored) = stored else { return Ok(None) };
+            let placed = record::placed(key, &stored);
+            if let Some(enough) = placed.as_ref().and_then(without_values) {
+                return Ok(Some(enough));
+            }
+            if placed.is_none() {
+                return Ok(Some(store.decode_or_damaged(key, stored)));
+            }
+        }
+        let found = self.newest(store, Space::Records, key)?;
+        Ok(found.map(|bytes| store.decode_or_damaged(key, bytes)))
+    }
+
+    /// A key's newest record, or its place.
+    pub(super) fn stored(
+        &self,
+        store: &Inner,
+        space: Space,
+        key: &Bytes,
+    ) -> Result<Option<Bytes>, StoreError> {
+        match self.layer.of(space).get(key) {
+            Some(bytes) => Ok(Some(bytes.clone()).filter(|bytes| !bytes.is_empty())),
+            None => store.stored(space, key).map_err(|error| store.stop(&error)),
+        }
+    }
+
+    pub(super) fn newest(
+        &self,
+        store: &Inner,
+        space: Space,
+        key: &Bytes,
+    ) -> Result<Option<Bytes>, StoreError> {
+        let _reading = store.segments.reading();
+        let record = self.stored(store, space, key)?.map(|stored| store.resolve(key, stored));
+        record.transpose().map_err(|error| store.stop(&error))
+    }
+
+    /// The amended pointer that can be written in place of `copy`, if the stored record has the same
+    /// siblings. The caller must have found that record intact.
+    pub(super) fn amendment(
+        &self,
+        store: &Inner,
+        (space, key): (Space, &Bytes),
+        copy: &Object,
+    ) -> Result<Option<Bytes>, StoreError> {
+        if !record::is_worth_amending(copy) {
+            return Ok(None);
+        }
+        let stored = self.stored(store, space, key)?;
+        Ok(stored.and_then(|stored| record::placed(key, &stored)?.amended_to(key, copy)))
+    }
+
+    pub(super) fn record(&mut self, key: Bytes, value: Bytes, is_new: bool) {
+        if is_new {
+            let keys = &mut self.keys[shard_of(Space::Records, &key)];
+            *keys = keys.wrapping_add(1);
+        }
+        self.write(Space::Records, key, value);
+    }
+
+    /// Takes away a record that there is.
+    pub(super) fn remove(&mut self, key: Bytes) {
+        let keys = &mut self.keys[shard_of(Space::Records, &key)];
+        *keys = keys.wrapping_sub(1);
+        self.write(Space::Records, key, Bytes::new());
+    }
+
+    pub(super) fn write(&mut self, space: Space, key: Bytes, value: Bytes) {
+        let within = self.log.record(space, &key, &value);
+        let entry = Entry::Record { space, key, value };
+        self.written.push((entry.clone(), within));
+        self.layer.insert(entry);
+    }
+
+    /// How much is kept for a node, this group included.
+    pub(super) fn totals(&mut self, store: &Inner, target: Uid) -> &mut HintTotals {
+        let before = || lock(&store.hints).get(&target).copied().unwrap_or_default();
+        self.hints.entry(target).or_insert_with(before)
+    }
+
+    pub(super) fn fact(&mut self, name: &str, value: Bytes) {
+        self.log.fact(name, &value);
+        self.written.push((Entry::Fact { name: name.to_owned(), value }, 0));
+    }
+}

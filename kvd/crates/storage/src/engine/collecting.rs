@@ -1,0 +1,380 @@
+//! The thread that gives room back. What is overwritten or deleted leaves gaps in segments of the log; when
+//! they come to too much, what still lies in the emptiest segments is written again, and the next checkpoint
+//! gives these up.
+
+use super::job::{Job, Moved};
+use super::state::Inner;
+use crate::error::StoreError;
+use crate::locks::lock;
+use crate::shards::{self, DatabaseError};
+use crate::wal::{self, Entry, Space};
+use crate::{record, sorted};
+use bytes::Bytes;
+use kvd_runtime::clock;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::Receiver;
+use std::sync::{PoisonError, Weak};
+use std::time::Duration;
+use tokio::sync::oneshot;
+
+/// Gaps are left alone until they are as much as so many segments, and one part in so many of what lies there.
+const GAPS_MIN: u64 = 2;
+const GAPS_PART: u64 = 6;
+
+/// A segment is worth it if its gaps are one part in so many of it.
+const WORTH_PART: u64 = 8;
+
+/// Segments emptied at a time, at most: until a checkpoint has brought in where their records went they take
+/// so much more room.
+const SEGMENTS_MAX: usize = 16;
+/// The same on a disk that is full.
+const SEGMENTS_MAX_IF_FULL: usize = 4;
+
+/// Bytes written again in a second as soon as there are too many gaps: requests go first. Twice as many gaps
+/// are closed eight times as fast. So a store takes less room the fewer overwrites it has to keep up with.
+const BYTES_PER_SECOND: f64 = 2.0 * 1024.0 * 1024.0;
+/// The same if somebody asked for all there is.
+const BYTES_PER_SECOND_IF_ASKED: f64 = 64.0 * 1024.0 * 1024.0;
+
+/// Bytes written again at once: a write waits for one such group.
+const MOVED_BYTES_MAX: usize = 256 * 1024;
+
+/// So long it waits where too much else does.
+const STAND_BACK: Duration = Duration::from_secs(1);
+
+/// Why room is to be given back.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Need {
+    /// There may be too many gaps.
+    Gaps,
+    /// Somebody asked for whatever there is.
+    All,
+    /// The disk is full.
+    Room,
+}
+
+impl Need {
+    /// That of a store now.
+    pub(super) fn of(store: &Inner) -> Self {
+        match () {
+            () if !store.reserve.is_whole() || store.is_full.load(Ordering::Relaxed) => Self::Room,
+            () if store.wants_all.load(Ordering::Relaxed) => Self::All,
+            () => Self::Gaps,
+        }
+    }
+}
+
+/// What it knows of segments that were worth it.
+#[derive(Default)]
+struct Collector {
+    /// Emptied, and by which segment of the log all is written again that lay there.
+    emptied: BTreeMap<u64, u64>,
+    /// Something still lay there then.
+    hiding: BTreeSet<u64>,
+    /// Could not be emptied, since something in them is damaged; and how much lies there.
+    stuck: BTreeMap<u64, u64>,
+}
+
+/// Works whenever the thread that makes checkpoints, which ends this by ending, `asked` for it. It does not hold
+/// the store while it waits, or nobody could let go of it.
+pub(super) fn run(store: &Weak<Inner>, asked: &Receiver<()>) {
+    let mut collector = Collector::default();
+    while asked.recv().is_ok() {
+        let Some(store) = store.upgrade() else { return };
+        let need = Need::of(&store);
+        if collector.collect(&store, need).is_err() {
+            return;
+        }
+    }
+}
+
+impl Collector {
+    /// Empties some segments if there is too little in them.
+    fn collect(&mut self, store: &Inner, need: Need) -> Result<(), StoreError> {
+        if need != Need::Gaps {
+            checkpoint(store)?; // what was deleted just now leaves gaps too
+        }
+        let as_of = store.brought_in.load(Ordering::Acquire);
+        let last = last_applied(store);
+        let lying = store.shards.lying().map_err(|error| store.stop(&error))?;
+        let written = self.candidates(store.segments.written(last), &lying, last);
+        let segment_bytes = store.options.segment_bytes;
+        // What is written again takes room before any is given back.
+        let fit = match store.disk.room() {
+            room if room.total_bytes == 0 => usize::MAX,
+            room => (room.free_bytes / segment_bytes) as usize,
+        };
+        let choice = choose(&written, &lying, (segment_bytes, need), fit);
+        if choice.segments.is_empty() {
+            store.wants_all.store(false, Ordering::Relaxed);
+            return Ok(());
+        }
+        // A slow round would take minutes to learn of a full disk, or of the gaps that a flood leaves. So it ends early,
+        // and the thread that makes checkpoints asks for the next.
+        let is_urgent = || need == Need::Gaps && Need::of(store) != need;
+        let is_outdated =
+            || need == Need::Gaps && store.brought_in.load(Ordering::Acquire) != as_of;
+        for segment in choice.segments {
+            let lying = match self.hiding.contains(&segment) {
+                true => whole_lying_in(store, segment),
+                false => lying_in(store, segment),
+            };
+            let lying = lying.map_err(|error| store.stop(&error))?;
+            let (mut moving, mut through) = (&lying[..], 0);
+            while !moving.is_empty() {
+                let bytes = write_again(store, &mut moving)?;
+                through = wal::segment_at(store.position.load(Ordering::Acquire));
+                let least = if is_urgent() { BYTES_PER_SECOND_IF_ASKED } else { 0.0 };
+                let rate = choice.bytes_per_second.max(least);
+                pause(store, Duration::from_secs_f64(bytes as f64 / rate))?;
+            }
+            self.emptied.insert(segment, through);
+            if is_urgent() || is_outdated() {
+                break;
+            }
+        }
+        if need == Need::Gaps { Ok(()) } else { checkpoint(store) }
+    }
+
+    /// Those of the segments that may be emptied: all through `last` are in the database.
+    fn candidates(
+        &mut self,
+        mut written: BTreeMap<u64, u64>,
+        lying: &BTreeMap<u64, u64>,
+        last: u64,
+    ) -> BTreeMap<u64, u64> {
+        self.stuck.retain(|segment, bytes| lying.get(segment) == Some(bytes)); // else it was healed
+        for (segment, _) in self.emptied.extract_if(.., |_, through| *through <= last) {
+            match lying.get(&segment) {
+                Some(_) if self.hiding.insert(segment) => {} // the next time it is looked for
+                Some(bytes) => _ = self.stuck.insert(segment, *bytes),
+                None => _ = self.hiding.remove(&segment),
+            }
+        }
+        written.retain(|segment, _| {
+            !self.stuck.contains_key(segment) && !self.emptied.contains_key(segment)
+        });
+        written
+    }
+}
+
+/// Waits so long, unless the store ends.
+fn pause(store: &Inner, duration: Duration) -> Result<(), StoreError> {
+    let until = clock::now() + duration;
+    let mut checkpoint = lock(&store.checkpoint);
+    loop {
+        store.working()?;
+        if checkpoint.closing {
+            return Err(StoreError::Stopped("the node is shutting down".into()));
+        }
+        let left = until.saturating_duration_since(clock::now());
+        if left.is_zero() {
+            return Ok(());
+        }
+        let waited = store.checkpoint_changed.wait_timeout(checkpoint, left);
+        checkpoint = waited.unwrap_or_else(PoisonError::into_inner).0;
+    }
+}
+
+/// Has a checkpoint made. Where too much else waits, one comes by itself.
+fn checkpoint(store: &Inner) -> Result<(), StoreError> {
+    match store.ask_for_checkpoint().blocking_recv() {
+        Ok(Err(StoreError::Overloaded)) => Ok(()),
+        Ok(outcome) => outcome,
+        Err(_) => Err(StoreError::Stopped("the writer ended".into())),
+    }
+}
+
+/// The last segment whose records are all in the database: only of those it is known how much lies there.
+fn last_applied(store: &Inner) -> u64 {
+    let checkpoint = lock(&store.checkpoint);
+    let under_way = checkpoint.segments.as_ref().and_then(|segments| segments.iter().min());
+    let first = under_way.copied().unwrap_or(u64::MAX);
+    let first = first.min(store.first_recent.load(Ordering::Acquire));
+    first.saturating_sub(1)
+}
+
+/// What is to be emptied, the emptiest first, and how fast.
+#[derive(PartialEq, Debug)]
+struct Choice {
+    segments: Vec<u64>,
+    bytes_per_second: f64,
+}
+
+/// Chooses among segments by how much was `written` to each and still lies there: as many as bring the gaps well below
+/// what is allowed, or as another need says, if so many `fit` on the disk once more. None, if as many would be written
+/// as are given up.
+fn choose(
+    written: &BTreeMap<u64, u64>,
+    lying: &BTreeMap<u64, u64>,
+    (segment_bytes, need): (u64, Need),
+    fit: usize,
+) -> Choice {
+    let lies = |segment: &u64| lying.get(segment).copied().unwrap_or(0);
+    let gaps_in = |segment: &u64| written[segment].saturating_sub(lies(segment));
+    let (used, gaps): (u64, u64) =
+        (written.keys().map(lies).sum(), written.keys().map(gaps_in).sum());
+    let allowed = (GAPS_MIN * segment_bytes).max(used / GAPS_PART);
+    let (goal, max, bytes_per_second) = match need {
+        Need::Gaps if gaps < allowed => (0, 0, 0.0),
+        Need::Gaps => {
+            let hurry = (gaps as f64 / allowed as f64).powi(3);
+            (gaps - allowed * 3 / 4, SEGMENTS_MAX, BYTES_PER_SECOND * hurry)
+        }
+        Need::All => (u64::MAX, SEGMENTS_MAX, BYTES_PER_SECOND_IF_ASKED),
+        Need::Room => (segment_bytes, SEGMENTS_MAX_IF_FULL, f64::INFINITY),
+    };
+    let is_worth_it = |segment: &u64| gaps_in(segment) * WORTH_PART >= written[segment];
+    let mut worth: Vec<u64> = written.keys().copied().filter(is_worth_it).collect();
+    worth.sort_by_key(|segment| lies(segment) * 1000 / written[segment].max(1));
+    let (mut segments, mut won, mut taken) = (Vec::new(), 0, 0);
+    for segment in worth {
+        // Counted in whole segments, rounded: a quiet node leaves a short one every minute, and those are the emptiest.
+        taken += written[&segment].min(segment_bytes);
+        if won >= goal || (taken + segment_bytes / 2) / segment_bytes > max.min(fit) as u64 {
+            break;
+        }
+        won += gaps_in(&segment);
+        segments.push(segment);
+    }
+    if won < segment_bytes {
+        segments.clear();
+    }
+    Choice { segments, bytes_per_second }
+}
+
+/// What of a segment the database still points to, as the segment tells.
+pub(super) fn lying_in(store: &Inner, segment: u64) -> Result<Vec<Moved>, DatabaseError> {
+    let as_of = store.brought_in.load(Ordering::Acquire);
+    let mut there = Vec::new();
+    let reading = store.segments.reading();
+    let read = match store.segments.has(segment) {
+        true => wal::entries(&*store.disk, segment, |at, entry| match entry {
+            Entry::Record { space, key, value } if !value.is_empty() => {
+                there.push((space, key, value, at));
+            }
+            _ => {}
+        }),
+        false => Ok(()), // it was given up meanwhile
+    };
+    drop(reading);
+    if let Err(error) = read {
+        // There may be nothing in it where the disk fails. What is, is read by itself the next time.
+        tracing::warn!(segment, %error, "a part of the log cannot be read");
+        return Ok(Vec::new());
+    }
+    there.sort_by_cached_key(|(_, key, ..)| sorted::head(key)); // a page of the database is read once
+    let mut lying = Vec::new();
+    for of in [Space::Records, Space::Hints] {
+        let there = || there.iter().filter(|(space, ..)| *space == of);
+        let current = store.shards.records_at(of, there().map(|(_, key, ..)| &key[..]))?;
+        for ((space, key, record, at), stored) in there().zip(current) {
+            let Some(stored) = stored else { continue };
+            let place = record::place(key, &stored);
+            if let Some(place) = place.filter(|it| (it.segment, it.offset.into()) == *at) {
+                let key = Bytes::copy_from_slice(key); // it will be held for longer than its segment
+                let as_of = (!record::is_amended(&stored)).then_some(as_of);
+                lying.push(Moved { space: *space, key, place, record: record.clone(), as_of });
+            }
+        }
+    }
+    Ok(lying)
+}
+
+/// The same as the database tells, which takes a look at every record: in the segment what is damaged hides its
+/// neighbours.
+pub(super) fn whole_lying_in(store: &Inner, segment: u64) -> Result<Vec<Moved>, DatabaseError> {
+    let mut lying = Vec::new();
+    for (space, index) in shards::all_tables() {
+        let found = store.shards.lying_in((space, index), &[segment].into(), (&[], usize::MAX))?;
+        for (key, place) in found {
+            let _reading = store.segments.reading();
+            let record = store.segments.read(place).ok().flatten();
+            let record = record.filter(|record| record::open(&key, record.clone()).is_ok());
+            lying.extend(record.map(|record| Moved { space, key, place, record, as_of: None }));
+        }
+    }
+    Ok(lying)
+}
+
+/// Has a group of these written again; returns how many bytes it was.
+fn write_again(store: &Inner, moving: &mut &[Moved]) -> Result<usize, StoreError> {
+    let mut bytes = 0;
+    let is_full = |it: &Moved| {
+        bytes += it.record.len();
+        bytes >= MOVED_BYTES_MAX
+    };
+    let group = moving.iter().position(is_full).map_or(moving.len(), |last| last + 1);
+    loop {
+        let moved = moving[..group].to_vec();
+        let (done, when_done) = oneshot::channel();
+        store.submit(Job::Move { moved, done }, bytes);
+        match when_done.blocking_recv() {
+            Ok(Err(StoreError::Overloaded)) => pause(store, STAND_BACK)?,
+            Ok(outcome) => {
+                outcome?;
+                *moving = &moving[group..];
+                return Ok(bytes);
+            }
+            Err(_) => return Err(StoreError::Stopped("the writer ended".into())),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1024 * 1024;
+
+    #[test]
+    fn the_emptiest_segments_are_chosen_as_many_as_are_needed() {
+        let lengths: BTreeMap<u64, u64> = (1..=20).map(|segment| (segment, 16 * MIB)).collect();
+        let lying = |empty: u64| -> BTreeMap<u64, u64> {
+            let lies = |segment| if segment <= empty { segment * MIB } else { 15 * MIB };
+            (1..=20).map(|segment| (segment, lies(segment))).collect()
+        };
+        let chosen = |empty, need| choose(&lengths, &lying(empty), (16 * MIB, need), 16);
+        assert!(chosen(1, Need::Gaps).segments.is_empty());
+        let choice = chosen(8, Need::Gaps);
+        assert_eq!(
+            choice.segments,
+            [1, 2, 3, 4, 5, 6, 7],
+            "of 104 MiB of gaps 36 are allowed, and 27 left"
+        );
+        assert!(choice.bytes_per_second > BYTES_PER_SECOND);
+        assert!(chosen(1, Need::All).segments.is_empty(), "nothing is won by it");
+        assert_eq!(chosen(4, Need::All).segments, [1, 2, 3, 4]);
+        assert_eq!(chosen(4, Need::Room).segments, [1, 2], "a full disk has room for little");
+        let squeezed = |fit| choose(&lengths, &lying(4), (16 * MIB, Need::Room), fit).segments;
+        assert_eq!((squeezed(2), squeezed(1)), (vec![1, 2], vec![]));
+    }
+
+    #[test]
+    fn short_segments_of_a_quiet_hour_do_not_keep_long_ones_from_being_emptied() {
+        let all =
+            |short, long| (1..=80).map(|it| (it, if it <= 60 { short } else { long })).collect();
+        let (written, lying) = (all(8192, 16 * MIB), all(1024, 8 * MIB));
+        for need in [Need::Gaps, Need::All, Need::Room] {
+            let chosen = choose(&written, &lying, (16 * MIB, need), 4).segments;
+            let long = chosen.iter().filter(|segment| **segment > 60).count();
+            assert!((2..=4).contains(&long), "{need:?}: {chosen:?}");
+        }
+    }
+
+    #[test]
+    fn what_was_emptied_is_let_alone_until_it_is_known_whether_it_could_be() {
+        let mut collector = Collector::default();
+        let lengths = || (1..=4).map(|segment| (segment, 16)).collect();
+        let mut candidates = |lying: &[(u64, u64)], last| -> Vec<u64> {
+            let lying = lying.iter().copied().collect();
+            collector.emptied.entry(2).or_insert(6);
+            collector.candidates(lengths(), &lying, last).into_keys().collect()
+        };
+        assert_eq!(candidates(&[(1, 9), (2, 9)], 5), [1, 3, 4]);
+        assert_eq!(candidates(&[(1, 9), (2, 2)], 6), [1, 2, 3, 4], "something hides there");
+        assert_eq!(candidates(&[(1, 9), (2, 1)], 6), [1, 3, 4], "something is damaged there");
+        assert_eq!(candidates(&[(1, 9), (2, 1)], 7), [1, 3, 4]);
+    }
+}

@@ -1,0 +1,79 @@
+//! Runs of the database on their way into its tables, a piece at a time, between checkpoints. Who asked for
+//! everything to be in the tables is told when it is.
+
+use super::compacting::Compacting;
+use super::job::{Synced, answer_all};
+use super::state::Inner;
+use crate::error::StoreError;
+use crate::shards;
+use std::collections::VecDeque;
+
+/// What there is to be done, in order.
+enum Step {
+    Merge(shards::Merging),
+    /// All before it is merged: these were waiting for that.
+    Tell(Vec<Synced>),
+}
+
+/// Merges that are wanted or under way.
+#[derive(Default)]
+pub(super) struct Merging(VecDeque<Step>);
+
+impl Merging {
+    /// Whether there is something to be done.
+    pub(super) fn is_due(&self) -> bool {
+        !self.0.is_empty()
+    }
+
+    /// Has all runs there are merged, and then tells these.
+    pub(super) fn want_all(&mut self, store: &Inner, waiting: Vec<Synced>) {
+        self.0.extend(store.shards.mergings().into_iter().map(Step::Merge));
+        self.0.push_back(Step::Tell(waiting));
+    }
+
+    /// Has runs merged that have become much, if nothing else is under way.
+    pub(super) fn look(&mut self, store: &Inner) -> Result<(), StoreError> {
+        if self.0.is_empty() {
+            let next = store.shards.next_merging().map_err(|error| store.stop(&error))?;
+            self.0.extend(next.map(Step::Merge));
+        }
+        Ok(())
+    }
+
+    /// Merges one more piece, of so many records. A compaction under way takes part.
+    pub(super) fn go_on(
+        &mut self,
+        store: &Inner,
+        compacting: &mut Option<Compacting>,
+    ) -> Result<usize, StoreError> {
+        let mut merging = match self.0.pop_front() {
+            Some(Step::Merge(merging)) => merging,
+            Some(Step::Tell(waiting)) => {
+                answer_all(waiting, &Ok(()));
+                return Ok(0);
+            }
+            None => return Ok(0),
+        };
+        store.ensure_room(merging.bytes_max())?;
+        let _writing = store.reserve.writing_database();
+        let merged = store.shards.merge(&mut merging);
+        let (records, is_last) = merged.map_err(|error| store.stop(&error))?;
+        if let Some(before) = compacting.take() {
+            *compacting = before.take_in_merged(store, merging.index, &records)?;
+        }
+        match is_last {
+            true => self.look(store)?,
+            false => self.0.push_front(Step::Merge(merging)),
+        }
+        Ok(records.len())
+    }
+
+    /// Nothing more is merged.
+    pub(super) fn break_off(self, error: &StoreError) {
+        for step in self.0 {
+            if let Step::Tell(waiting) = step {
+                answer_all(waiting, &Err(error.clone()));
+            }
+        }
+    }
+}

@@ -1,0 +1,321 @@
+//! Opening a store: whose files they are, what the log still has to bring in, and the threads that
+//! work from then on.
+
+use super::arcs::Arcs;
+use super::ballots::{Ballots, FACT_BALLOTS};
+use super::job::{QUEUE_KIB_MAX, QUEUE_WRITES_MAX};
+use super::state::{Activity, Checkpoint, Inner, StoreOptions};
+use super::store::Store;
+use super::writer::{FACT_CEILING, LOG_BYTES_A_LAYER_BYTE, Writer};
+use super::{checkpoint, collecting, totals};
+use crate::disk::Disk;
+use crate::identity::{Directory, DirectoryError};
+use crate::locks::lock;
+use crate::recent::{Layer, Recent};
+use crate::record;
+use crate::reserve::{self, Reserve};
+use crate::segments::Segments;
+use crate::shards::{self, DatabaseError, ShardError, Shards};
+use crate::wal::{self, Entry, Log, Spares};
+use bytes::Bytes;
+use kvd_core::id::Uid;
+use kvd_core::version::hlc::{Counter, HybridClock};
+use kvd_runtime::clock;
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::sync::{Arc, Condvar, Mutex, RwLock, Weak};
+use std::thread::JoinHandle;
+use std::time::Duration;
+use tokio::sync::{Semaphore, mpsc, watch};
+
+/// Records that are shown as damaged at once.
+const SHOWN_AT_ONCE: usize = 10_000;
+
+/// When no segment was begun for so long, the room of spare ones is given back.
+const SPARES_KEPT_FOR: Duration = Duration::from_secs(30);
+
+/// Why a store cannot be opened.
+#[derive(Debug, thiserror::Error)]
+pub enum OpenError {
+    /// The directory is not one it can use.
+    #[error(transparent)]
+    Directory(#[from] DirectoryError),
+    /// Its files cannot be used.
+    #[error(
+        "the files in {0} cannot be opened: {1}; restore them from a backup, or remove the data directory and let this node join as a new one"
+    )]
+    Files(String, String),
+    /// The operating system refuses to read or write them; that says nothing about what is in them.
+    #[error(
+        "the files in {0} cannot be used now: {1}; see that its disk works, has room and can be written to, then start this node again: nothing was given up"
+    )]
+    Refused(String, String),
+}
+
+impl OpenError {
+    fn of_shard(directory: &Directory, error: ShardError) -> Self {
+        let path = directory.path().to_owned();
+        match error {
+            ShardError::Missing(name) => DirectoryError::DatabaseMissing(path, name).into(),
+            ShardError::Unusable(name, why) => {
+                Self::Files(format!("{}/{name}", path.display()), why)
+            }
+            ShardError::Refused(why) => Self::Refused(path.display().to_string(), why),
+            ShardError::Misplaced(name) => {
+                let why = format!("{name} is the file of another part of the ring");
+                Self::Files(path.display().to_string(), why)
+            }
+        }
+    }
+
+    fn of_database(place: &str, error: &DatabaseError) -> Self {
+        match shards::refusal(error) {
+            Some(refusal) => Self::Refused(place.to_owned(), refusal.to_string()),
+            None => Self::Files(place.to_owned(), error.to_string()),
+        }
+    }
+
+    fn mixed(directory: &Directory, inside: [u8; 16]) -> Self {
+        let (path, outside) = (directory.path().to_owned(), directory.uid());
+        let inside = Uid::from_bytes(inside);
+        DirectoryError::Mixed { path, outside, inside }.into()
+    }
+}
+
+impl Store {
+    /// Opens, or on the very first start makes, the files on `disk`, checks that they are of the
+    /// node of `directory`, begins a life of it, and replays the log.
+    pub fn open(
+        directory: &mut Directory,
+        disk: Arc<dyn Disk>,
+        options: &StoreOptions,
+    ) -> Result<Self, OpenError> {
+        let place = disk.place();
+        let in_words = |error| OpenError::of_database(&place, &error);
+        let refused = |error: io::Error| OpenError::Refused(place.clone(), error.to_string());
+        let is_ours = |name: &String| shards::is_one(name) || wal::is_segment(name);
+        if !directory.is_new() && !disk.list().map_err(refused)?.iter().any(is_ours) {
+            directory.wiped()?;
+        }
+        let reserve = Reserve::open(Arc::clone(&disk), options.write_buffer_bytes);
+        let reserve = reserve.map_err(refused)?;
+        reserve.ensure_room(reserve::START_BYTES).map_err(refused)?;
+        let shards = Shards::open(
+            &*disk,
+            (directory.is_new(), directory.says_stopped_cleanly()),
+            options.cache_bytes,
+        )
+        .map_err(|error| OpenError::of_shard(directory, error))?;
+        let signs = shards.signs().map_err(in_words)?;
+        let uid = directory.uid().to_bytes();
+        if let Some(inside) = signs.uids.iter().flatten().find(|inside| **inside != uid) {
+            return Err(OpenError::mixed(directory, *inside));
+        }
+        let has_begun = directory.has_begun();
+        let life = directory.begin_life(signs.stop_mark, &signs.lives)?;
+        shards.begin_life(uid, life).map_err(in_words)?;
+
+        let mut layer = Layer::default();
+        // Everything up to the least is in every file; of what is between, some files hold newer
+        // states, which the rest of the log brings back.
+        let applied = signs.applied.iter().copied().min().unwrap_or(0);
+        let unread = (applied, has_begun);
+        let log = Log::open(Arc::clone(&disk), options.segment_bytes, unread, |place, entry| {
+            layer.insert(entry.stored(place).detached());
+        });
+        let (mut log, replayed) = log.map_err(refused)?;
+        directory.life_begun(life)?; // there is a log now
+        directory.recovered(log.recovered());
+        if !replayed.damage.is_empty() {
+            directory.lost_data("the log is damaged")?; // before the log, which shows it, is given up
+        }
+        let segments = Segments::new(Arc::clone(&disk));
+        let gone = take_over(&shards, &mut log, &segments).map_err(in_words)?;
+        if !gone.is_empty() {
+            directory.lost_data("a part of the log is gone")?;
+            shards.merge_all().map_err(in_words)?; // what is gone is looked for in the tables
+            show_gone(&shards, &gone, applied).map_err(in_words)?;
+        }
+        let log_bytes = log.ended().len() as u64 * options.segment_bytes;
+        if is_much((log_bytes, layer.bytes()), options) {
+            reserve.ensure_room(reserve::checkpoint_bytes(layer.bytes())).map_err(refused)?;
+            let layer = std::mem::take(&mut layer);
+            let records = shards.records().and_then(|records| shards.records_with(&layer, records));
+            let records = records.map_err(in_words)?;
+            shards.checkpoint(&layer, log.number() - 1, records).map_err(in_words)?;
+        }
+        reserve.restore().map_err(refused)?;
+        for damage in &replayed.damage {
+            tracing::error!(
+                ?damage,
+                "the log is damaged: acknowledged writes are lost here and must come back from replicas"
+            );
+        }
+        let started =
+            Self::start(directory, (disk, reserve), (shards, segments), (log, layer), options);
+        let store = started.map_err(in_words)?;
+        store.inner.bad_records.store(replayed.damage.len() as u64, Ordering::Relaxed);
+        Ok(store)
+    }
+
+    fn start(
+        directory: &Directory,
+        (disk, reserve): (Arc<dyn Disk>, Reserve),
+        (shards, segments): (Shards, Segments),
+        (mut log, layer): (Log, Layer),
+        options: &StoreOptions,
+    ) -> Result<Self, DatabaseError> {
+        let keys = shards.records()?;
+        let hints = totals::load(&shards, &layer)?;
+        let ceiling = match layer.facts.get(FACT_CEILING) {
+            Some(ceiling) => Some(ceiling.clone()),
+            None => shards.fact(FACT_CEILING)?,
+        };
+        let ballots = match layer.facts.get(FACT_BALLOTS) {
+            Some(ballots) => Some(ballots.clone()),
+            None => shards.fact(FACT_BALLOTS)?,
+        };
+        let ceiling = ceiling.and_then(|bytes| bytes[..].try_into().ok());
+        let ceiling = ceiling.map_or(Counter::default(), |c| Counter(u64::from_be_bytes(c)));
+        // What was read back is on the disk, in the log. It is served while it is brought into the database,
+        // also when it is nothing: a segment that is used again before its new name is on disk would else be
+        // read under the old one, and what it then holds taken for damage.
+        let ended = Some(log.take_ended()).filter(|ended| !ended.is_empty());
+        let frozen = ended.as_ref().map(|_| Arc::new(layer));
+        let (jobs, waiting) = mpsc::channel(QUEUE_WRITES_MAX);
+        let inner = Arc::new(Inner {
+            disk,
+            reserve,
+            shards,
+            segments,
+            recent: RwLock::new(Recent { active: Layer::default(), frozen: frozen.clone() }),
+            options: options.clone(),
+            overflows: Mutex::default(),
+            retirable: Mutex::default(),
+            opened: clock::now(),
+            arcs: Mutex::new(Arcs::of(&hints)),
+            hints: Mutex::new(hints),
+            ballots: Mutex::new(Ballots::of_fact(ballots)),
+            incarnation: RwLock::new(directory.incarnation()),
+            jobs: Mutex::new(Some(jobs)),
+            room: Arc::new(Semaphore::new(QUEUE_KIB_MAX)),
+            compaction: watch::Sender::default(),
+            threads: Mutex::new(Vec::new()),
+            checkpoint: Mutex::new(Checkpoint { segments: ended, keys, ..Checkpoint::default() }),
+            checkpoint_changed: Condvar::new(),
+            stopped: watch::Sender::new(None),
+            activity: Activity::default(),
+            keys: keys.map(AtomicU64::new),
+            is_counted: AtomicBool::new(frozen.is_none()),
+            bad_records: AtomicU64::new(0),
+            is_full: AtomicBool::default(),
+            wants_all: AtomicBool::default(),
+            brought_in: AtomicU64::default(),
+            merges_owed_ms: AtomicU64::default(),
+            first_recent: AtomicU64::new(log.number()),
+            position: AtomicU64::new(log.recovered()),
+        });
+        let ((taken, when_taken), spares) = (std::sync::mpsc::sync_channel(1), log.spares());
+        log.tell_when_taken(taken);
+        let (collect, asked) = std::sync::mpsc::sync_channel(1);
+        let writer = Writer::new(Arc::downgrade(&inner), log, HybridClock::resume(ceiling));
+        let [checkpointer, collector, preparer] = [(); 3].map(|()| Arc::downgrade(&inner));
+        let more_spares = Arc::clone(&spares);
+        *lock(&inner.threads) = vec![
+            thread("kvd-writer", move || writer.run(waiting)),
+            thread("kvd-checkpoint", move || checkpoint::run(&checkpointer, &spares, &collect)),
+            thread("kvd-collector", move || collecting::run(&collector, &asked)),
+            thread("kvd-segments", move || keep_ready(&preparer, &more_spares, &when_taken)),
+        ];
+        Ok(Self { inner })
+    }
+}
+
+/// Whether so much was read back that it is to be in the database before anything is served: more than a node can
+/// leave that is killed, unless that happens again and again.
+fn is_much((log_bytes, layer_bytes): (u64, usize), options: &StoreOptions) -> bool {
+    let layer_max = 2 * options.write_buffer_bytes;
+    layer_bytes > layer_max || log_bytes > (2 * layer_max * LOG_BYTES_A_LAYER_BYTE) as u64
+}
+
+/// Takes over the log's segments: those in which nothing lies any more are used again. Returns those
+/// in which something should lie, and which are not there.
+fn take_over(
+    shards: &Shards,
+    log: &mut Log,
+    segments: &Segments,
+) -> Result<BTreeSet<u64>, DatabaseError> {
+    let (spares, mut lying) = (log.spares(), shards.lying()?);
+    for segment in log.take_applied() {
+        if segments.is_empty(segment)? {
+            spares.recycle(segment, true)?;
+            continue;
+        }
+        match lying.remove(&segment) {
+            Some(_) => segments.add(segment)?,
+            None => spares.recycle(segment, false)?,
+        }
+    }
+    for segment in log.ended().iter().chain([&log.number()]) {
+        lying.remove(segment);
+        segments.add(*segment)?;
+    }
+    Ok(lying.into_keys().collect())
+}
+
+/// Whatever lay in parts of the log that are gone is damaged in the database from now on: it is unlike every whole
+/// copy, and comes back from the others'.
+fn show_gone(shards: &Shards, gone: &BTreeSet<u64>, applied: u64) -> Result<(), DatabaseError> {
+    for (space, index) in shards::all_tables() {
+        let mut after = Bytes::new();
+        loop {
+            let found = shards.lying_in((space, index), gone, (&after, SHOWN_AT_ONCE))?;
+            let Some((last, _)) = found.last() else { break };
+            after = last.clone();
+            let mut layer = Layer::default();
+            for (key, _) in found {
+                let value = Bytes::from_static(record::NOTHING);
+                layer.insert(Entry::Record { space, key, value });
+            }
+            shards.checkpoint(&layer, applied, shards.records()?)?;
+        }
+    }
+    Ok(())
+}
+
+/// Makes up for spare segments that were taken. Not on a full disk: what is left there is for what cannot wait.
+fn replenish(store: &Weak<Inner>, spares: &Spares) -> io::Result<()> {
+    let has_room = || store.upgrade().is_some_and(|store| store.reserve.is_whole());
+    let prepare = || if has_room() { spares.prepare() } else { Ok(()) };
+    prepare()?;
+    if spares.are_enough() {
+        return Ok(());
+    }
+    // Two at once would take all the margin that the reserve leaves.
+    if let Some(store) = store.upgrade() {
+        store.reserve.ensure_room_for_log(store.options.segment_bytes)?;
+    }
+    prepare()
+}
+
+/// Has segments ready whenever the writer, which ends this by ending, has `taken` one; and fewer while it takes none.
+fn keep_ready(store: &Weak<Inner>, spares: &Spares, taken: &Receiver<()>) {
+    let mut outcome = replenish(store, spares);
+    while outcome.is_ok() {
+        outcome = match taken.recv_timeout(SPARES_KEPT_FOR) {
+            Ok(()) => replenish(store, spares),
+            Err(RecvTimeoutError::Timeout) => spares.trim(),
+            Err(RecvTimeoutError::Disconnected) => return,
+        };
+    }
+    if let (Err(error), Some(store)) = (outcome, store.upgrade()) {
+        store.stop(&error);
+    }
+}
+
+fn thread(name: &str, work: impl FnOnce() + Send + 'static) -> JoinHandle<()> {
+    let named = std::thread::Builder::new().name(name.into());
+    named.spawn(work).expect("a thread can be started")
+}

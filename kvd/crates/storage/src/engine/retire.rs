@@ -1,0 +1,68 @@
+//! The store's part in actor retirement: it tracks the keys that need one, and applies each step.
+
+use super::batch::Batch;
+use super::job::{Answer, Job};
+use super::state::Inner;
+use super::store::Store;
+use crate::error::StoreError;
+use crate::locks::lock;
+use crate::record;
+use bytes::Bytes;
+use kvd_core::key::Key;
+use kvd_core::repair::merkle::Digest;
+use kvd_core::version::object::Object;
+use tokio::sync::oneshot;
+
+/// The number of keys that wait for retirement. A key that does not fit is noted again by its next write,
+/// and does not grow until then.
+const CANDIDATES_MAX: usize = 4096;
+
+impl Store {
+    /// Takes the keys that have been found to need a retirement since the last call.
+    pub fn take_retirement_candidates(&self) -> Vec<Key> {
+        std::mem::take(&mut *lock(&self.inner.retirable)).into_iter().collect()
+    }
+
+    /// Makes `key` a candidate for retirement if this copy of it needs one.
+    pub fn note_for_retirement(&self, key: &Key, copy: &Object) {
+        note(&self.inner, key, copy);
+    }
+
+    /// Marks a key's old actors or, given the digest that all members have `confirmed`, removes them.
+    pub fn retire(&self, key: Key, confirmed: Option<Digest>) -> Answer<()> {
+        let (synced, when_synced) = oneshot::channel();
+        self.inner.submit(Job::Retire { key, confirmed, synced }, 0);
+        when_synced
+    }
+}
+
+pub(super) fn note(store: &Inner, key: &Key, copy: &Object) {
+    if !copy.needs_retirement() || key.keyspace().is_linearizable() {
+        return;
+    }
+    let mut candidates = lock(&store.retirable);
+    if candidates.len() < CANDIDATES_MAX && !candidates.contains(key) {
+        // A copy, because the key may share the memory of a large message.
+        candidates.extend(Key::new(key.keyspace(), Bytes::copy_from_slice(key.bytes())).ok());
+    }
+}
+
+pub(super) fn advance(
+    store: &Inner,
+    batch: &mut Batch,
+    key: &Key,
+    confirmed: Option<Digest>,
+) -> Result<(), StoreError> {
+    let stored_key = Bytes::from(record::stored_key(key));
+    let Some(mut copy) = batch.current(store, &stored_key, |_| None)? else { return Ok(()) };
+    let has_changed = match confirmed {
+        None => copy.mark_for_retirement(),
+        Some(digest) => copy.complete_retirement(digest.0),
+    };
+    if has_changed {
+        note(store, key, &copy);
+        let bytes = record::encode(&stored_key, &copy).into();
+        batch.record(stored_key, bytes, false);
+    }
+    Ok(())
+}

@@ -1,0 +1,43 @@
+//! How many bytes of records it holds. What its files take on the disk says something else: the log,
+//! spare pieces of it and free pages are in that.
+
+use super::store::Store;
+use crate::error::StoreError;
+use crate::record;
+use crate::stretch::{LOOKS_MAX, Wanted};
+use kvd_core::id::KeyspaceId;
+use proto_base::token::Token;
+use std::collections::BTreeMap;
+
+/// So many parts of the ring are looked into, a page of each. Keys are placed by their hashes, so
+/// those of any part are as large as the others on average.
+const PARTS: u8 = 16;
+
+impl Store {
+    /// Bytes of each keyspace's records, keys included: exactly where a page holds all of a part,
+    /// else by those that were looked at.
+    pub fn sizes(&self) -> Result<BTreeMap<KeyspaceId, u64>, StoreError> {
+        self.inner.working()?;
+        let (mut sizes, mut looked_at, mut is_all) = (BTreeMap::new(), 0_u64, true);
+        for part in 0..PARTS {
+            let (first, last) = Token::range(part.into(), PARTS.ilog2());
+            let range = (&first.to_bytes()[..], last);
+            let found = self.inner.stored_in(range, Wanted::All, LOOKS_MAX);
+            let found = found.map_err(|error| self.inner.stop(&error))?;
+            is_all &= found.through.is_none();
+            for (key, value) in found.records.iter().filter(|(_, value)| !value.is_empty()) {
+                let Some((_, keyspace, _)) = record::parse_key(key) else { continue };
+                looked_at += 1;
+                *sizes.entry(keyspace).or_default() +=
+                    (key.len() + record::length(key, value)) as u64;
+            }
+        }
+        if !is_all && looked_at > 0 {
+            let all = self.facts().keys.max(looked_at);
+            let whole =
+                |bytes: u64| (u128::from(bytes) * u128::from(all) / u128::from(looked_at)) as u64;
+            sizes.values_mut().for_each(|bytes| *bytes = whole(*bytes));
+        }
+        Ok(sizes)
+    }
+}

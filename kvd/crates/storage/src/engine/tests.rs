@@ -1,0 +1,241 @@
+//! The store on a real directory.
+
+mod hints;
+mod merging;
+mod opening;
+mod placed;
+mod scans;
+mod tree;
+
+use super::{OpenError, Store, StoreOptions};
+use crate::disk::RealDisk;
+use crate::error::StoreError;
+use crate::identity::{Directory, STORE_DIR};
+use crate::locks::write;
+use crate::record;
+use crate::wal::{Entry, Space};
+use bytes::Bytes;
+use kvd_core::id::{KeyspaceId, RequestId};
+use kvd_core::key::Key;
+use kvd_core::value::Value;
+use kvd_core::version::hlc::Counter;
+use kvd_core::version::object::{Intent, Object, Record};
+use kvd_core::version::vector::{Actor, Clock, Dot};
+use kvd_runtime::clock;
+use proto_base::token::Token;
+use std::path::Path;
+use std::sync::Arc;
+
+pub(super) const OPTIONS: StoreOptions = StoreOptions {
+    cache_bytes: 8 << 20,
+    write_buffer_bytes: 1 << 20,
+    segment_bytes: 1 << 20,
+    hint_bytes_max: 1 << 20,
+};
+pub(super) const SHARD: &str = "store/shard-0.redb";
+
+pub(super) fn try_open(path: &Path) -> (Directory, Result<Store, OpenError>) {
+    let mut directory = Directory::open(path).unwrap();
+    let disk = Arc::new(RealDisk::new(&path.join(STORE_DIR)).unwrap());
+    let store = Store::open(&mut directory, disk, &OPTIONS);
+    (directory, store)
+}
+
+/// As when every other member confirms that it saw no later start.
+pub(super) fn open(path: &Path) -> (Directory, Store) {
+    let (mut directory, store) = try_open(path);
+    let store = store.unwrap();
+    directory.resume().into_iter().for_each(|incarnation| store.live_as(incarnation));
+    (directory, store)
+}
+
+/// As when the process ends. Threads let go of the files some time after; two stores of one process
+/// must not meet there. The room goes after the files do.
+pub(super) fn let_go(directory: Directory, store: Store) {
+    let room = Arc::clone(&store.inner.room);
+    drop((store, directory));
+    let until = clock::now() + std::time::Duration::from_secs(60);
+    while Arc::strong_count(&room) > 1 {
+        assert!(clock::now() < until, "a store is never let go of");
+        std::thread::yield_now();
+    }
+}
+
+/// Every file of the store in `from`, put in place of those in `to`.
+pub(super) fn copy_store(from: &Path, to: &Path) {
+    std::fs::remove_dir_all(to).ok();
+    std::fs::create_dir_all(to).unwrap();
+    for entry in std::fs::read_dir(from).unwrap() {
+        let entry = entry.unwrap();
+        std::fs::copy(entry.path(), to.join(entry.file_name())).unwrap();
+    }
+}
+
+pub(super) fn key(name: &str) -> Key {
+    Key::new(KeyspaceId::of("default"), Bytes::copy_from_slice(name.as_bytes())).unwrap()
+}
+
+pub(super) fn put(store: &Store, name: &str, value: &str, request: u128) -> Dot {
+    let record = Record {
+        value: Some(Value::Plain(Bytes::copy_from_slice(value.as_bytes()))),
+        request: RequestId(request),
+        checksum: 0,
+        rank: None,
+        ends_ms: None,
+    };
+    let intent = Intent::new(Some(Clock::new()), record);
+    let (prepared, synced) = store.coordinate(key(name), intent, None, 1000, Actor(request as u64));
+    synced.blocking_recv().unwrap().unwrap();
+    prepared.blocking_recv().unwrap().unwrap().dot
+}
+
+#[test]
+fn what_is_synced_is_there_after_a_reopen() {
+    let dir = tempfile::tempdir().unwrap();
+    let (directory, store) = open(dir.path());
+    put(&store, "k", "v", 1);
+    store.put_fact("colour", b"blue".to_vec()).blocking_recv().unwrap().unwrap();
+    assert!(store.close().is_some());
+    let_go(directory, store);
+    let (_directory, store) = open(dir.path());
+    assert_eq!(store.read(&key("k")).unwrap().unwrap().live(0).len(), 1);
+    assert_eq!(store.fact("colour").unwrap().unwrap(), b"blue");
+    assert_eq!(store.facts().keys, 1);
+    assert!(store.read(&key("other")).unwrap().is_none());
+}
+
+#[test]
+fn a_counter_is_never_minted_twice_though_the_wall_clock_stands_still() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut last = Counter::default();
+    for start in 0..3 {
+        let (_directory, store) = open(dir.path());
+        for write in 0..3 {
+            let dot = put(&store, "k", "v", start * 10 + write + 1);
+            assert!(dot.counter > last);
+            last = dot.counter;
+        }
+        store.close();
+    }
+}
+
+#[test]
+fn the_logs_position_never_goes_back() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut last = 0;
+    for start in 0..6 {
+        let (directory, store) = open(dir.path());
+        let recovered = directory.start().recovered;
+        assert!(recovered >= last && store.log_position() == recovered);
+        last = recovered;
+        for write in 0..3 {
+            put(&store, "k", "v", start * 10 + write + 1);
+            assert!(store.log_position() > last);
+            last = store.log_position();
+        }
+        if start % 3 == 0 {
+            store.checkpoint().blocking_recv().unwrap().unwrap();
+            assert_eq!(store.log_position(), last, "nothing more was written");
+        }
+        if start % 2 == 0 {
+            store.close();
+        }
+        let_go(directory, store);
+    }
+}
+
+#[test]
+fn a_flipped_bit_is_absent_counted_and_replaced_under_a_new_actor() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_directory, store) = open(dir.path());
+    let first = put(&store, "k", "precious", 1);
+    let healthy = store.read(&key("k")).unwrap().unwrap();
+    let stored_key = Bytes::from(record::stored_key(&key("k")));
+    let mut bytes = store.inner.record(&stored_key).unwrap().unwrap().to_vec();
+    *bytes.last_mut().unwrap() ^= 1;
+    let damaged = Entry::Record { space: Space::Records, key: stored_key, value: bytes.into() };
+    write(&store.inner.recent).active.insert(damaged);
+
+    assert_eq!(store.read(&key("k")), Err(StoreError::BadRecord));
+    assert_eq!(store.facts().bad_records, 1);
+    let second = put(&store, "k", "new", 2);
+    assert_ne!(second.actor, first.actor, "the lost copy's actor must not be used again");
+    // Neither that nor what a peer happens to send says what else it held.
+    let read = || store.read(&key("k")).unwrap().unwrap();
+    assert!(read().is_partial());
+    store.merge(key("k"), healthy).blocking_recv().unwrap().unwrap();
+    assert!(read().is_partial() && read().live(0).len() == 2);
+    assert_eq!(store.prove(&[], Token(u128::MAX)).unwrap().bad.len(), 1);
+    store.make_whole(key("k"), Object::default()).blocking_recv().unwrap().unwrap();
+    assert!(!read().is_partial() && read().live(0).len() == 2);
+    assert_eq!(store.prove(&[], Token(u128::MAX)).unwrap().bad.len(), 0);
+}
+
+#[test]
+fn what_nobody_else_has_is_made_gone_and_what_nobody_can_tell_is_taken_over() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_directory, store) = open(dir.path());
+    store.merge(key("k"), Object::damaged()).blocking_recv().unwrap().unwrap();
+    assert_eq!(store.read(&key("k")), Ok(Some(Object::damaged())));
+    store.make_whole(key("k"), Object::default()).blocking_recv().unwrap().unwrap();
+    assert_eq!((store.read(&key("k")), store.facts().keys), (Ok(None), 0));
+    // It was given up while it was being healed.
+    let object = Object::default().with_partial(true);
+    store.make_whole(key("k"), object).blocking_recv().unwrap().unwrap();
+    assert_eq!(store.read(&key("k")), Ok(None));
+}
+
+#[test]
+fn one_key_written_again_and_again_does_not_grow_the_log_for_ever() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_directory, store) = open(dir.path());
+    let value = "x".repeat(20_000);
+    let copy = || {
+        put(&store, "k", &value, 1);
+        store.read(&key("k")).unwrap().unwrap()
+    };
+    let first = copy();
+    let segments = || {
+        let names = std::fs::read_dir(dir.path().join(STORE_DIR)).unwrap();
+        let names = names.map(|entry| entry.unwrap().file_name().into_string().unwrap());
+        let numbers = names.filter_map(|name| name.strip_prefix("log-")?.parse::<u64>().ok());
+        numbers.max().unwrap()
+    };
+    let before = segments();
+    for request in 2..400 {
+        let context = Some(store.read(&key("k")).unwrap().unwrap().clock().clone());
+        let value = Some(Value::Plain(value.clone().into()));
+        let record =
+            Record { value, request: RequestId(request), checksum: 0, rank: None, ends_ms: None };
+        let intent = Intent::new(context, record);
+        let (_, synced) = store.coordinate(key("k"), intent, None, 1000, Actor(9));
+        synced.blocking_recv().unwrap().unwrap();
+    }
+    assert!(segments() > before, "8 MB of log over a buffer of 1 MB, and no checkpoint");
+    assert_ne!(store.read(&key("k")).unwrap().unwrap(), first);
+}
+
+#[test]
+fn writes_survive_checkpoints_and_the_log_is_used_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let (directory, store) = open(dir.path());
+    let value = "x".repeat(20); // large records stay there
+    for i in 0..100 {
+        put(&store, &format!("k{}", i % 60), &value, i + 1);
+    }
+    store.checkpoint().blocking_recv().unwrap().unwrap();
+    put(&store, "last", "in the log alone", 1000);
+    let names = std::fs::read_dir(dir.path().join(STORE_DIR)).unwrap();
+    let names = names.map(|entry| entry.unwrap().file_name().into_string().unwrap());
+    let names: Vec<String> = names.collect();
+    let logs = names.iter().filter(|name| name.starts_with("log-")).count();
+    assert_eq!(logs, 1, "{names:?}: all but the segment in use were given up");
+    assert_eq!(store.facts().keys, 61);
+    let_go(directory, store); // as after a kill -9
+    let (_directory, store) = open(dir.path());
+    store.checkpoint().blocking_recv().unwrap().unwrap();
+    assert_eq!(store.facts().keys, 61);
+    for name in (0..60).map(|i| format!("k{i}")).chain(["last".into()]) {
+        assert!(store.read(&key(&name)).unwrap().is_some(), "{name}");
+    }
+}

@@ -1,0 +1,140 @@
+//! Hints: kept, counted, delivered and refused.
+
+use super::{key, let_go, open, put};
+use crate::engine::Store;
+use crate::error::StoreError;
+use crate::record;
+use kvd_core::id::Uid;
+use kvd_core::key::Key;
+use kvd_core::repair::merkle::Digest;
+use kvd_core::version::object::Object;
+use kvd_runtime::clock;
+
+#[test]
+fn hints_are_joined_counted_paged_and_dropped_only_as_they_were_delivered() {
+    let dir = tempfile::tempdir().unwrap();
+    let (directory, store) = open(dir.path());
+    for i in 0..30 {
+        put(&store, &format!("k{i}"), "v", i + 1);
+    }
+    let (one, two) = (Uid(1), Uid(2));
+    let copy =
+        |i: u32| (key(&format!("k{i}")), store.read(&key(&format!("k{i}"))).unwrap().unwrap());
+    let keep = |target, i| {
+        let (key, object) = copy(i);
+        store.keep_hint(target, key, object, 7).blocking_recv().unwrap()
+    };
+    (0..20).for_each(|i| keep(one, i).unwrap());
+    (20..30).for_each(|i| keep(two, i).unwrap());
+    keep(one, 0).unwrap(); // the same again
+    let totals = store.hint_totals();
+    assert_eq!((totals[&one].keys, totals[&two].keys, totals[&one].since_ms), (20, 10, 7));
+
+    let all = |store: &Store, target| {
+        let (mut seen, mut after): (Vec<Key>, Option<Key>) = (Vec::new(), None);
+        loop {
+            let page = store.hints(target, after.as_ref(), 3).unwrap();
+            let Some((last, _)) = page.last() else { return seen };
+            after = Some(last.clone());
+            seen.extend(page.into_iter().map(|(key, _)| key));
+        }
+    };
+    assert_eq!((all(&store, one).len(), all(&store, two).len()), (20, 10));
+    store.checkpoint().blocking_recv().unwrap().unwrap();
+
+    // It grew since it was read for delivery: it stays.
+    let (k0, delivered) = copy(0);
+    let stored = record::stored_key(&k0);
+    put(&store, "k0", "newer", 99);
+    keep(one, 0).unwrap();
+    let drop_as = |key: &Key, object: &Object| {
+        let digest = Digest::of(&record::stored_key(key), object);
+        store.drop_hint(one, key.clone(), Some(digest)).blocking_recv().unwrap().unwrap();
+    };
+    drop_as(&k0, &delivered);
+    assert_eq!(store.hint(one, &k0).unwrap().unwrap().live(0).len(), 2);
+    for i in 1..20 {
+        let (key, object) = copy(i);
+        drop_as(&key, &object);
+    }
+    assert_eq!(all(&store, one), std::slice::from_ref(&k0));
+    let_go(directory, store); // as after a kill -9
+    let (_directory, store) = open(dir.path());
+    assert_eq!(store.hint_totals()[&one].keys, 1);
+    let kept = store.hint(one, &k0).unwrap().unwrap();
+    let digest = Digest::of(&stored, &kept);
+    store.drop_hint(one, k0, Some(digest)).blocking_recv().unwrap().unwrap();
+    assert!(!store.hint_totals().contains_key(&one));
+    assert_eq!(all(&store, two).len(), 10);
+}
+
+#[test]
+fn what_is_kept_is_counted_by_arc_and_after_a_restart_counted_anew() {
+    let dir = tempfile::tempdir().unwrap();
+    let (directory, store) = open(dir.path());
+    let keep = |store: &Store, target, i: u32, now_ms| {
+        put(store, &format!("k{i}"), "v", i as u128 + 1);
+        let key = key(&format!("k{i}"));
+        let copy = store.read(&key).unwrap().unwrap();
+        store.keep_hint(target, key, copy, now_ms).blocking_recv().unwrap().unwrap();
+    };
+    (0..700).for_each(|i| keep(&store, Uid(1), i, 7));
+    (700..720).for_each(|i| keep(&store, Uid(2), i, 8));
+    store.drop_hint(Uid(1), key("k0"), None).blocking_recv().unwrap().unwrap();
+    let sums = |store: &Store| {
+        let (totals, arcs) = store.hint_arcs();
+        for (target, arcs) in &arcs {
+            let keys: u64 = arcs.values().map(|kept| kept.keys).sum();
+            let bytes: u64 = arcs.values().map(|kept| kept.bytes).sum();
+            assert_eq!((keys, bytes), (totals[target].keys, totals[target].bytes));
+        }
+        arcs
+    };
+    let before = sums(&store);
+    assert_eq!(before.len(), 2);
+    assert!(before[&Uid(1)].len() > 300, "keys lie all over the ring");
+
+    let_go(directory, store); // as after a kill -9
+    let (_directory, store) = open(dir.path());
+    assert!(sums(&store).is_empty(), "not counted yet, which is not nothing");
+    let count = || store.count_hints().blocking_recv().unwrap().unwrap();
+    assert!(count(), "one page of several");
+    // While that goes on hints come and go, before and after where it is.
+    (800..840).for_each(|i| keep(&store, Uid(1), i, 9));
+    (1..40).for_each(|i| {
+        let dropped = store.drop_hint(Uid(1), key(&format!("k{i}")), None);
+        dropped.blocking_recv().unwrap().unwrap();
+    });
+    while count() {}
+    let after = sums(&store);
+    assert_eq!(after[&Uid(2)], before[&Uid(2)]);
+    assert_eq!(store.hint_totals()[&Uid(1)].keys, 700);
+}
+
+#[test]
+fn past_its_bound_a_hint_is_refused_and_that_is_remembered() {
+    let dir = tempfile::tempdir().unwrap();
+    let (directory, store) = open(dir.path());
+    put(&store, "k", &"x".repeat(600 << 10), 1);
+    let copy = store.read(&key("k")).unwrap().unwrap();
+    let keep = |store: &Store, name| {
+        store.keep_hint(Uid(1), key(name), copy.clone(), 7).blocking_recv().unwrap()
+    };
+    keep(&store, "a").unwrap();
+    assert_eq!(keep(&store, "b"), Err(StoreError::HintsFull));
+    store.close();
+    let_go(directory, store);
+    let (_directory, store) = open(dir.path());
+    let totals = store.hint_totals()[&Uid(1)];
+    assert_eq!((totals.keys, totals.overflowed), (1, true));
+    store.drop_hint(Uid(1), key("a"), None).blocking_recv().unwrap().unwrap();
+    assert!(store.hint_totals()[&Uid(1)].overflowed, "what was refused is still missing");
+    store.forget_overflow(Uid(1)).blocking_recv().unwrap().unwrap();
+    assert!(store.hint_totals().is_empty());
+    // So it is if they are given up.
+    let before = clock::now();
+    store.note_overflow(Uid(1)).blocking_recv().unwrap().unwrap();
+    let totals = store.hint_totals()[&Uid(1)];
+    assert_eq!((totals.keys, totals.overflowed), (0, true));
+    assert!(store.overflowed_at(Uid(1)) >= before);
+}

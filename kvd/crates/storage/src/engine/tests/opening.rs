@@ -1,0 +1,111 @@
+//! Opening: whose files they are, and what a start leaves.
+
+use super::{SHARD, copy_store, let_go, open, put, try_open};
+use crate::engine::OpenError;
+use crate::identity::{DirectoryError, STORE_DIR};
+use crate::locks::read;
+use kvd_runtime::clock;
+use std::time::Duration;
+
+#[test]
+fn files_of_two_nodes_are_not_mixed() {
+    let (one, two) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    for dir in [&one, &two] {
+        let (_directory, store) = open(dir.path());
+        store.close();
+    }
+    std::fs::copy(two.path().join(SHARD), one.path().join(SHARD)).unwrap();
+    let error = try_open(one.path()).1.err().unwrap();
+    assert!(matches!(error, OpenError::Directory(DirectoryError::Mixed { .. })), "{error}");
+}
+
+#[test]
+fn files_of_two_parts_of_the_ring_are_not_swapped() {
+    let dir = tempfile::tempdir().unwrap();
+    let (directory, store) = open(dir.path());
+    store.close();
+    let_go(directory, store);
+    std::fs::copy(dir.path().join("store/shard-1.redb"), dir.path().join(SHARD)).unwrap();
+    let error = try_open(dir.path()).1.err().unwrap();
+    assert!(error.to_string().contains("another part of the ring"), "{error}");
+}
+
+#[test]
+fn a_lost_database_is_not_taken_for_an_empty_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let (directory, store) = open(dir.path());
+    store.close();
+    let_go(directory, store);
+    std::fs::write(dir.path().join(SHARD), "").unwrap();
+    let error = try_open(dir.path()).1.err().unwrap();
+    let missing = DirectoryError::DatabaseMissing(dir.path().into(), "shard-0.redb".into());
+    assert_eq!(error.to_string(), missing.to_string());
+}
+
+#[test]
+fn an_older_database_put_back_begins_another_life() {
+    let (dir, backup) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let clean_start = || {
+        let (mut directory, store) = open(dir.path());
+        let request = 7 + u128::from(directory.start().count);
+        let actor = put(&store, "k", "v", request).actor;
+        let mark = store.close().unwrap();
+        directory.stopped_cleanly(mark).unwrap();
+        actor
+    };
+    let first = clean_start();
+    copy_store(&dir.path().join(STORE_DIR), &backup.path().join("old"));
+    assert_eq!(clean_start(), first);
+    copy_store(&backup.path().join("old"), &dir.path().join(STORE_DIR));
+    assert_ne!(clean_start(), first, "the copy lacks what the last run wrote under it");
+}
+
+#[test]
+fn a_file_that_is_no_database_is_an_error_in_words() {
+    let dir = tempfile::tempdir().unwrap();
+    let (directory, store) = open(dir.path());
+    store.close();
+    let_go(directory, store);
+    std::fs::write(dir.path().join(SHARD), vec![7; 4096]).unwrap();
+    let error = try_open(dir.path()).1.err().unwrap();
+    assert!(matches!(error, OpenError::Files(..)), "{error}");
+}
+
+#[test]
+fn another_life_coordinates_under_another_actor() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut directory, store) = open(dir.path());
+    let first = put(&store, "k", "v", 1).actor;
+    let mark = store.close().unwrap();
+    directory.stopped_cleanly(mark).unwrap();
+    let_go(directory, store);
+    let (directory, store) = open(dir.path());
+    assert_eq!(put(&store, "k", "v", 2).actor, first, "a clean stop voids nothing");
+    store.close();
+    let_go(directory, store); // not stopped cleanly
+    let (_directory, store) = open(dir.path());
+    assert_ne!(put(&store, "k", "v", 3).actor, first);
+}
+
+#[test]
+fn starting_again_and_again_does_not_pile_up_log() {
+    let dir = tempfile::tempdir().unwrap();
+    for start in 0..6 {
+        let (directory, store) = open(dir.path());
+        if start % 2 == 0 {
+            put(&store, "k", "v", start + 1);
+        } // else idle
+        let until = clock::now() + Duration::from_secs(60);
+        while read(&store.inner.recent).frozen.is_some() {
+            assert!(clock::now() < until, "what was read back is never brought in");
+            std::thread::yield_now();
+        }
+        let_go(directory, store); // not closed
+    }
+    let names = std::fs::read_dir(dir.path().join(STORE_DIR)).unwrap();
+    let files = names.filter(|entry| {
+        let name = entry.as_ref().unwrap().file_name().into_string().unwrap();
+        name.starts_with("log-")
+    });
+    assert!(files.count() <= 2);
+}

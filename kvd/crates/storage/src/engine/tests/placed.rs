@@ -1,0 +1,310 @@
+//! Large records, which stay in the log.
+
+use super::{OPTIONS, key, let_go, open, put};
+use crate::engine::Store;
+use crate::engine::collecting::{lying_in, whole_lying_in};
+use crate::engine::job::Job;
+use crate::error::StoreError;
+use crate::identity::STORE_DIR;
+use crate::record;
+use bytes::Bytes;
+use kvd_core::id::{KeyspaceId, RequestId};
+use kvd_core::quorum::pages::Copied;
+use kvd_core::repair::merkle::{LEAVES, Span};
+use kvd_core::value::Value;
+use kvd_core::version::object::{Action, Intent, Object, Outline, Record};
+use kvd_core::version::vector::{Actor, Clock};
+use kvd_runtime::clock;
+use proto_base::token::Token;
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::time::Duration;
+
+fn segments(dir: &Path) -> Vec<std::path::PathBuf> {
+    let files = std::fs::read_dir(dir.join(STORE_DIR)).unwrap().map(|entry| entry.unwrap().path());
+    files.filter(|path| path.file_name().unwrap().to_string_lossy().starts_with("log-")).collect()
+}
+
+/// Puts a value over whatever there is, as who has read it.
+fn overwrite(store: &Store, name: &str, value: &str, request: u128) {
+    let seen = store.read(&key(name)).unwrap_or_default();
+    let context = Some(seen.map_or_else(Clock::new, |copy| copy.clock().clone()));
+    write_over(store, name, (context, value), request);
+}
+
+fn write_over(store: &Store, name: &str, (context, value): (Option<Clock>, &str), request: u128) {
+    let value = Some(Value::Plain(value.to_owned().into()));
+    let record =
+        Record { value, request: RequestId(request), checksum: 0, rank: None, ends_ms: None };
+    let intent = Intent::new(context, record);
+    let (_, synced) = store.coordinate(key(name), intent, None, 1000, Actor(request as u64));
+    synced.blocking_recv().unwrap().unwrap();
+}
+
+fn checkpoint(store: &Store) {
+    store.checkpoint().blocking_recv().unwrap().unwrap();
+}
+
+/// Flips a bit of a value where it lies in the log.
+fn damage(dir: &Path, value: &str) {
+    let mut flipped = 0;
+    for path in segments(dir) {
+        let bytes = std::fs::read(&path).unwrap();
+        let found = bytes.windows(value.len()).position(|window| window == value.as_bytes());
+        if let Some(at) = found {
+            let file = File::options().write(true).open(&path).unwrap();
+            file.write_all_at(&[bytes[at] ^ 1], at as u64).unwrap();
+            flipped += 1;
+        }
+    }
+    assert_eq!(flipped, 1, "it lies in the log, once");
+}
+
+#[test]
+fn room_of_what_was_overwritten_and_deleted_is_given_back() {
+    let dir = tempfile::tempdir().unwrap();
+    let (directory, store) = open(dir.path());
+    let value = |round: u128| format!("{round:04}").repeat(5_000);
+    let mut request = 0;
+    for round in 0..30 {
+        // One stays in each part of the log, and keeps it unless it is moved.
+        request += 1;
+        put(&store, &format!("stays{round}"), &value(round), request);
+        for name in 0..40 {
+            request += 1;
+            overwrite(&store, &format!("k{name}"), &value(round), request);
+        }
+    }
+    for name in 20..40 {
+        request += 1;
+        let record = Record {
+            value: None,
+            request: RequestId(request),
+            checksum: 0,
+            rank: None,
+            ends_ms: None,
+        };
+        let intent = Intent::new(None, record);
+        let (_, synced) = store.coordinate(key(&format!("k{name}")), intent, None, 1000, Actor(7));
+        synced.blocking_recv().unwrap().unwrap();
+    }
+    let is_small = || segments(dir.path()).len() as u64 * OPTIONS.segment_bytes < 7 << 20;
+    let until = clock::now() + Duration::from_secs(60);
+    while !is_small() {
+        checkpoint(&store);
+        let kept = segments(dir.path());
+        assert!(clock::now() < until, "25 MB were written, 1 lives, and {kept:?} are kept");
+        std::thread::yield_now();
+    }
+    let has_all = |store: &Store| {
+        let live = |name: String| {
+            let copy = store.read(&key(&name)).unwrap().unwrap();
+            copy.live(0).first().map(|(_, record)| record.value.clone())
+        };
+        let holds = |round| Some(Some(Value::Plain(value(round).into())));
+        (0..30).for_each(|round| assert_eq!(live(format!("stays{round}")), holds(round)));
+        (0..20).for_each(|name| assert_eq!(live(format!("k{name}")), holds(29)));
+        (20..40).for_each(|name| assert_eq!(live(format!("k{name}")), None));
+    };
+    has_all(&store);
+    let_go(directory, store); // as after a kill -9
+    let (_directory, store) = open(dir.path());
+    has_all(&store);
+}
+
+/// Touches a key and returns the object for the other replicas.
+fn touch(store: &Store, name: &str, ends_ms: u64) -> Object {
+    let (request, ends_ms) = (RequestId(0), Some(ends_ms));
+    let record = Record { value: None, request, checksum: 0, rank: None, ends_ms };
+    let intent = Intent { action: Action::Touch, ..Intent::new(None, record) };
+    let (prepared, synced) = store.coordinate(key(name), intent, None, 1000, Actor(0));
+    synced.blocking_recv().unwrap().unwrap();
+    Object::decode(prepared.blocking_recv().unwrap().unwrap().encoded).unwrap()
+}
+
+fn copy(store: &Store, name: &str) -> Object {
+    store.read(&key(name)).unwrap().unwrap().with_mine(None)
+}
+
+#[test]
+fn a_touched_record_stays_in_place_and_is_moved_with_its_touch() {
+    for (touch_is_first, is_checkpointed) in [(true, true), (false, true), (false, false)] {
+        let dir = tempfile::tempdir().unwrap();
+        let (_directory, store) = open(dir.path());
+        put(&store, "k", &"large".repeat(1000), 1);
+        checkpoint(&store);
+        let live = store.inner.shards.lying().unwrap();
+        let segment = *live.keys().next().unwrap();
+        let before_touch = lying_in(&store.inner, segment).unwrap();
+        let touched = touch(&store, "k", 5000);
+        if is_checkpointed {
+            checkpoint(&store);
+            assert_eq!(store.inner.shards.lying().unwrap(), live);
+        }
+        let moved = match touch_is_first {
+            true => lying_in(&store.inner, segment).unwrap(),
+            false => before_touch,
+        };
+        let (done, when_done) = tokio::sync::oneshot::channel();
+        store.inner.submit(Job::Move { moved, done }, 0);
+        when_done.blocking_recv().unwrap().unwrap();
+        checkpoint(&store);
+        assert!(!store.inner.shards.lying().unwrap().contains_key(&segment));
+        assert_eq!(copy(&store, "k"), touched);
+    }
+}
+
+#[test]
+fn an_outline_is_merged_only_into_a_record_with_its_values() {
+    let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let [(_first, coordinator), (_second, replica)] = dirs.each_ref().map(|dir| open(dir.path()));
+    let merge_outline = |object: &Object| {
+        let (merged, synced) = replica.merge_outline(key("k"), Outline::of(object));
+        synced.blocking_recv().unwrap().unwrap();
+        merged.blocking_recv().unwrap().unwrap()
+    };
+    put(&coordinator, "k", &"old".repeat(1000), 1);
+    let first = touch(&coordinator, "k", 5000);
+    assert!(!merge_outline(&first));
+    assert_eq!(replica.read(&key("k")), Ok(None));
+    replica.merge(key("k"), first).blocking_recv().unwrap().unwrap();
+    let second = touch(&coordinator, "k", 6000);
+    assert!(merge_outline(&second));
+    assert_eq!(copy(&replica, "k"), second);
+    overwrite(&coordinator, "k", &"new".repeat(1000), 2);
+    assert!(!merge_outline(&touch(&coordinator, "k", 7000)));
+    assert_eq!(copy(&replica, "k"), second);
+}
+
+#[test]
+fn a_corrupt_value_behind_an_amended_pointer_is_detected_and_healed() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_directory, store) = open(dir.path());
+    let value = "precious".repeat(1000);
+    put(&store, "k", &value, 1);
+    let touched = touch(&store, "k", 5000);
+    damage(dir.path(), &value);
+    assert_eq!(store.read(&key("k")), Err(StoreError::BadRecord));
+    assert_eq!(store.prove(&[], Token(u128::MAX)).unwrap().bad.len(), 1);
+    store.make_whole(key("k"), touched.clone()).blocking_recv().unwrap().unwrap();
+    assert_eq!(copy(&store, "k"), touched);
+}
+
+#[test]
+fn one_damaged_record_keeps_none_of_its_neighbours_where_they_are() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_directory, store) = open(dir.path());
+    let value = |i: u128| format!("<{i}>").repeat(5_000);
+    // But for the first they are one group, which has one checksum in the log.
+    let written: Vec<_> = (0..20)
+        .map(|i| {
+            let value = Some(Value::Plain(value(i).into()));
+            let record =
+                Record { value, request: RequestId(i + 1), checksum: 0, rank: None, ends_ms: None };
+            let intent = Intent::new(Some(Clock::new()), record);
+            store.coordinate(key(&format!("k{i}")), intent, None, 1000, Actor(i as u64 + 1)).1
+        })
+        .collect();
+    written.into_iter().for_each(|synced| synced.blocking_recv().unwrap().unwrap());
+    checkpoint(&store);
+    damage(dir.path(), &value(9));
+    let [segment] = store.inner.shards.lying().unwrap().into_keys().collect::<Vec<_>>()[..] else {
+        panic!("they fit into one");
+    };
+    let moved = whole_lying_in(&store.inner, segment).unwrap();
+    assert_eq!(moved.len(), 19);
+    assert!(moved.iter().all(|it| it.key != record::stored_key(&key("k9"))));
+}
+
+#[test]
+fn what_lay_in_a_part_of_the_log_that_is_gone_is_damaged_and_the_rest_is_there() {
+    let dir = tempfile::tempdir().unwrap();
+    let (directory, store) = open(dir.path());
+    let value = "precious".repeat(100);
+    for name in ["gone", "there"] {
+        put(&store, name, &value, name.len() as u128);
+        checkpoint(&store); // which begins a new part
+    }
+    put(&store, "recent", &value, 9);
+    let_go(directory, store);
+    std::fs::remove_file(segments(dir.path()).into_iter().min().unwrap()).unwrap();
+    let (directory, store) = open(dir.path());
+    assert!(directory.has_lost_data());
+    assert_eq!(store.read(&key("gone")), Err(StoreError::BadRecord));
+    for name in ["there", "recent"] {
+        assert_eq!(store.read(&key(name)).unwrap().unwrap().live(0).len(), 1, "{name}");
+    }
+    // It is asked for once, and heals like any other.
+    let_go(directory, store);
+    let (_directory, store) = open(dir.path());
+    put(&store, "gone", &value, 10);
+    assert!(store.read(&key("gone")).unwrap().unwrap().is_partial());
+}
+
+#[test]
+fn a_write_that_supersedes_a_value_does_not_read_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_directory, store) = open(dir.path());
+    let (old, new) = ("old ".repeat(100), "new ".repeat(100));
+    for (request, is_recent) in [(1, true), (3, false)] {
+        let name = format!("k{request}");
+        let dot = put(&store, &name, &format!("{old}{request}"), request);
+        if !is_recent {
+            checkpoint(&store);
+        }
+        damage(dir.path(), &format!("{old}{request}"));
+        assert_eq!(store.read(&key(&name)), Err(StoreError::BadRecord));
+        write_over(&store, &name, (Some(Clock::of_dots([dot])), &new), request + 1);
+        let copy = store.read(&key(&name)).unwrap().unwrap();
+        assert!(!copy.is_partial(), "nothing is missing");
+        assert_eq!(copy.live(0)[0].1.value, Some(Value::Plain(new.clone().into())));
+    }
+}
+
+#[test]
+fn a_page_whose_values_come_from_elsewhere_does_not_read_them() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_directory, store) = open(dir.path());
+    let value = "precious".repeat(100);
+    put(&store, "large", &value, 1);
+    put(&store, "small", "x", 2);
+    checkpoint(&store);
+    let [large, small] = ["large", "small"].map(|name| store.read(&key(name)).unwrap().unwrap());
+    damage(dir.path(), &value);
+    let (keyspace, from, to) =
+        (KeyspaceId::of("default"), (Token(0), Bytes::new()), Token(u128::MAX));
+    let mut copies = store.scan_outlined(keyspace, &from, to, b"", 9).unwrap().entries;
+    copies.sort_by(|(one, _), (other, _)| one.cmp(other));
+    let outlined = Copied::Outline(Outline::of(&large));
+    let without_mine = Copied::Whole(small.with_mine(None));
+    let copied = copies.into_iter().map(|(_, copy)| match copy {
+        Copied::Whole(object) => Copied::Whole(object.with_mine(None)),
+        outlined => outlined,
+    });
+    assert!(copied.eq([outlined, without_mine]));
+    let read = store.scan(keyspace, &from, to, b"", 9).unwrap().entries;
+    assert_eq!(read.iter().filter(|(_, copy)| copy.is_partial()).count(), 1);
+}
+
+#[test]
+fn damage_that_cannot_be_healed_is_shown_to_whoever_compares() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_directory, store) = open(dir.path());
+    let value = "precious".repeat(100);
+    put(&store, "k", &value, 1);
+    let sums = || {
+        checkpoint(&store);
+        let whole = [Span { first: 0, leaves: LEAVES }];
+        store.sums(KeyspaceId::of("default"), &whole).unwrap()
+    };
+    let healthy = sums();
+    store.show_damage(key("k")).blocking_recv().unwrap().unwrap();
+    assert_eq!(sums(), healthy, "there is none");
+    damage(dir.path(), &value);
+    assert_eq!(sums(), healthy, "the values are not looked at");
+    store.show_damage(key("k")).blocking_recv().unwrap().unwrap();
+    let damaged = sums();
+    assert!(damaged != healthy && damaged != [0]);
+    assert_eq!(store.read(&key("k")), Err(StoreError::BadRecord));
+}

@@ -1,0 +1,517 @@
+//! The bytes of one stored record, and the order records are kept in. Pure.
+//!
+//! key:   token (16 B) · keyspace id (8 B) · client's key: hash order, so a partition is a range.
+//! value: format u8 = 1 or 2 · crc32 u32 · flags u8 · [incarnation u128 · actor u64] · object
+//! placed: format u8 = 3 · crc32 u32 · flags u8 · segment u64 · offset u32 · length u32 ·
+//!         [incarnation u128 · actor u64] · the object's outline
+//! amended: format u8 = 4, otherwise the same
+//!
+//! A large record is written once, to the log, and stays there: the database has its place, and all of it
+//! but the values. A change that keeps the siblings, such as a touch, logs only an amended pointer to the same
+//! place. Its actor, clock and metadata override those of the record in the log.
+//!
+//! A record is of format 2 if its copy is partial, and else of format 1: a kvd that knows format 1
+//! alone takes a partial copy for a damaged one, which is as good.
+//!
+//! The checksum covers the key and everything after itself: a flipped bit, a torn page and a
+//! record under another's key are all noticed. Flags: 1 if incarnation and actor follow, under which
+//! this node coordinates writes of the key; 2 if the copy is partial; 4 in formats 3 and 4; 8 in format 4.
+
+use bytes::{Buf, BufMut, Bytes};
+use kvd_core::id::{Incarnation, KeyspaceId};
+use kvd_core::key::Key;
+use kvd_core::repair::merkle::Digest;
+use kvd_core::version::object::{Intent, Mine, Object, Outline, Rank};
+use kvd_core::version::vector::{Actor, Dot};
+use proto_base::token::Token;
+
+const FORMAT: u8 = 1;
+const FORMAT_PARTIAL: u8 = 2;
+const FORMAT_PLACED: u8 = 3;
+const FORMAT_AMENDED: u8 = 4;
+const HEAD_BYTES: usize = 1 + 4 + 1;
+const PLACE_BYTES: usize = 8 + 4 + 4;
+const MINE_BYTES: usize = 16 + 8;
+const HAS_MINE: u8 = 1;
+const IS_PARTIAL: u8 = 2;
+const IS_PLACED: u8 = 4;
+const IS_AMENDED: u8 = 8;
+
+/// A record of fewer bytes is in the database as a whole, and so is one that its outline would not make
+/// much shorter there.
+const PLACED_MIN: usize = 256;
+
+/// A smaller object is rewritten and sent in full when only its metadata changes. That costs little, and
+/// spares later reads the work of applying an amendment.
+const AMENDED_MIN: usize = 1024;
+
+/// What stands for a record of which not a byte is left: none that can be read.
+pub const NOTHING: &[u8] = &[0];
+
+/// A record that must not be believed. It counts as absent: its coordinator mints a new actor,
+/// and a healthy replica's copy replaces it.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum BadRecord {
+    /// The stored bytes are not those that were written.
+    #[error("checksum {found:08x}, expected {expected:08x}")]
+    Checksum {
+        /// Of the bytes as they are.
+        found: u32,
+        /// As it was written.
+        expected: u32,
+    },
+    /// Too short to be one, or of a format this kvd does not read.
+    #[error("not a record of format {FORMAT} or {FORMAT_PARTIAL}")]
+    Format,
+    /// It lies in a part of the log that is not there, or is shorter.
+    #[error("the part of the log that it was in is missing")]
+    Missing,
+    /// The checksum holds, and still it is no object: a kvd wrote nonsense.
+    #[error("its object is {0}")]
+    Object(#[from] kvd_core::version::object::DecodeError),
+}
+
+/// Where a key's record is stored.
+pub fn stored_key(key: &Key) -> Vec<u8> {
+    stored_place(key.token(), key.keyspace(), key.bytes())
+}
+
+/// Where the record of `key`, whose token is `token`, is stored.
+pub fn stored_place(token: Token, keyspace: KeyspaceId, key: &[u8]) -> Vec<u8> {
+    let mut out = Vec::with_capacity(16 + 8 + key.len());
+    out.put_slice(&token.to_bytes());
+    out.put_u64(keyspace.0);
+    out.put_slice(key);
+    out
+}
+
+/// Token, keyspace and client's key of a stored key; `None` if it is too short to be one.
+pub fn parse_key(mut stored: &[u8]) -> Option<(Token, KeyspaceId, &[u8])> {
+    let token = Token(stored.try_get_u128().ok()?);
+    let keyspace = KeyspaceId(stored.try_get_u64().ok()?);
+    Some((token, keyspace, stored))
+}
+
+/// The bytes to store under `stored_key`.
+pub fn encode(stored_key: &[u8], object: &Object) -> Vec<u8> {
+    let mut out = Vec::with_capacity(HEAD_BYTES + MINE_BYTES + object.encoded_len());
+    let (format, partial) = match object.is_partial() {
+        false => (FORMAT, 0),
+        true => (FORMAT_PARTIAL, IS_PARTIAL),
+    };
+    out.put_u8(format);
+    out.put_u32(0); // the checksum, below
+    out.put_u8(partial | if object.mine().is_some() { HAS_MINE } else { 0 });
+    put_mine(&mut out, object.mine());
+    object.encode_into(&mut out);
+    seal(stored_key, out)
+}
+
+fn put_mine(out: &mut Vec<u8>, mine: Option<Mine>) {
+    if let Some(mine) = mine {
+        out.put_u128(mine.incarnation.0);
+        out.put_u64(mine.actor.0);
+    }
+}
+
+/// Takes what [`put_mine`] wrote, if the flags say that there is something.
+fn get_mine(flags: u8, bytes: &mut Bytes) -> Result<Option<Mine>, BadRecord> {
+    match flags {
+        0 => Ok(None),
+        HAS_MINE if bytes.len() >= MINE_BYTES => {
+            let incarnation = Incarnation(bytes.get_u128());
+            Ok(Some(Mine { incarnation, actor: Actor(bytes.get_u64()) }))
+        }
+        _ => Err(BadRecord::Format),
+    }
+}
+
+/// Puts the checksum into its place.
+fn seal(stored_key: &[u8], mut record: Vec<u8>) -> Vec<u8> {
+    let checksum = checksum(stored_key, &record[5..]);
+    record[1..5].copy_from_slice(&checksum.to_be_bytes());
+    record
+}
+
+/// The object in `record`, once its checksum is proven.
+pub fn decode(stored_key: &[u8], record: Bytes) -> Result<Object, BadRecord> {
+    let Opened { mine, is_partial, object } = open(stored_key, record)?;
+    Ok(Object::decode(object)?.with_mine(mine).with_partial(is_partial))
+}
+
+/// What is in a record.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Opened {
+    /// The actor.
+    pub mine: Option<Mine>,
+    /// Whether the copy is partial.
+    pub is_partial: bool,
+    /// The encoded object. It shares the record's memory, and can be sent as it is.
+    pub object: Bytes,
+}
+
+/// What is in `record`, once its checksum is proven.
+pub fn open(stored_key: &[u8], mut record: Bytes) -> Result<Opened, BadRecord> {
+    if record.len() < HEAD_BYTES {
+        return Err(BadRecord::Format);
+    }
+    let partial = match record.get_u8() {
+        FORMAT => 0,
+        FORMAT_PARTIAL => IS_PARTIAL,
+        FORMAT_PLACED | FORMAT_AMENDED => {
+            let expected = record.try_get_u32().map_err(|_| BadRecord::Format)?;
+            return match checksum(stored_key, &record) {
+                found if found == expected => Err(BadRecord::Missing),
+                found => Err(BadRecord::Checksum { found, expected }),
+            };
+        }
+        _ => return Err(BadRecord::Format),
+    };
+    let expected = record.get_u32();
+    let found = checksum(stored_key, &record);
+    if found != expected {
+        return Err(BadRecord::Checksum { found, expected });
+    }
+    // The format is not in the checksum, the flag is: neither alone makes a partial copy a whole one.
+    let mine = get_mine(record.get_u8() ^ partial, &mut record)?;
+    Ok(Opened { mine, is_partial: partial != 0, object: record })
+}
+
+/// The encoded outline of an object whose record has a [`place`], unless the copy is partial.
+pub fn outline(stored: &Bytes) -> Option<Bytes> {
+    let flags = stored[HEAD_BYTES - 1];
+    let mut rest = stored.slice(HEAD_BYTES + PLACE_BYTES..);
+    get_mine(flags & HAS_MINE, &mut rest).ok()?;
+    Some(rest).filter(|_| flags & IS_PARTIAL == 0)
+}
+
+/// Where a record lies in the log.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Place {
+    /// The segment's number.
+    pub segment: u64,
+    /// Where in it, bytes.
+    pub offset: u32,
+    /// Its own length, bytes.
+    pub length: u32,
+}
+
+/// What the database has of a record that lies in the log.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Placed {
+    /// Where it lies.
+    pub place: Place,
+    mine: Option<Mine>,
+    is_partial: bool,
+    outline: Outline,
+}
+
+impl Placed {
+    /// The copy as far as a client's write needs it; see [`Outline::before_write`].
+    pub fn before_write(&self, intent: &Intent) -> Option<Object> {
+        self.outline.before_write(intent).map(|copy| self.as_ours(copy))
+    }
+
+    /// The copy as far as a merge needs it; see [`Outline::before_merge`].
+    pub fn before_merge(&self, other: &Object) -> Option<Object> {
+        self.outline.before_merge(other).map(|copy| self.as_ours(copy))
+    }
+
+    /// The amended pointer that makes this record equal to `copy`, if their siblings are the same.
+    pub fn amended_to(&self, stored_key: &[u8], copy: &Object) -> Option<Bytes> {
+        let outline = Outline::of(copy);
+        if self.is_partial || !is_worth_amending(copy) || !outline.has_siblings_of(&self.outline) {
+            return None;
+        }
+        Some(Self { outline, mine: copy.mine(), ..*self }.encode_amended(stored_key))
+    }
+
+    /// This record merged with another replica's outline, without reading a value. `None` if that takes the
+    /// other replica's object.
+    pub fn merged_with(&self, other: &Outline) -> Option<Self> {
+        if self.is_partial || other.metadata().is_empty() {
+            return None;
+        }
+        let (outline, mine) = self.outline.merge(self.mine, other)?;
+        Some(Self { outline, mine, ..*self })
+    }
+
+    /// The bytes of this pointer as an amendment of the record in the log.
+    pub fn encode_amended(&self, stored_key: &[u8]) -> Bytes {
+        self.encode(stored_key, FORMAT_AMENDED)
+    }
+
+    fn encode(&self, stored_key: &[u8], format: u8) -> Bytes {
+        let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
+        let mut out = Vec::with_capacity(PLACED_MIN / 2);
+        out.put_u8(format);
+        out.put_u32(0); // the checksum, below
+        out.put_u8(
+            IS_PLACED
+                | flag(format == FORMAT_AMENDED, IS_AMENDED)
+                | flag(self.is_partial, IS_PARTIAL)
+                | flag(self.mine.is_some(), HAS_MINE),
+        );
+        out.put_u64(self.place.segment);
+        out.put_u32(self.place.offset);
+        out.put_u32(self.place.length);
+        put_mine(&mut out, self.mine);
+        self.outline.encode_into(&mut out);
+        seal(stored_key, out).into()
+    }
+
+    fn as_ours(&self, copy: Object) -> Object {
+        copy.with_mine(self.mine).with_partial(self.is_partial)
+    }
+}
+
+/// What a record counts for: in the Merkle tree, and as a tombstone.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Derived {
+    /// What it adds to its leaf.
+    pub digest: Digest,
+    /// It holds no value, and all there was is known.
+    pub is_tombstone: bool,
+    /// At least one sibling is a tombstone.
+    pub has_tombstone: bool,
+    /// When its last value ends, if each has an end.
+    pub ends_ms: Option<u64>,
+    /// See [`Outline::horizon_ms`]; `u64::MAX` for a partial or damaged copy.
+    pub horizon_ms: u64,
+    /// It cannot be read: it counts for a copy that holds nothing.
+    pub is_damaged: bool,
+}
+
+impl Derived {
+    /// Whether nothing in it is live any more.
+    pub fn is_over(&self, now_ms: u64) -> bool {
+        self.is_tombstone || self.ends_ms.is_some_and(|ends_ms| ends_ms <= now_ms)
+    }
+}
+
+/// What the database is given of a record that was written to this place in a segment: the record itself
+/// if it is small, and else where it is.
+pub fn stored(stored_key: &[u8], record: &Bytes, (segment, offset): (u64, u64)) -> Bytes {
+    let is_small = record.len() < PLACED_MIN;
+    let (Ok(offset), false) = (u32::try_from(offset), is_small) else { return record.clone() };
+    let Ok(object) = decode(stored_key, record.clone()) else { return record.clone() };
+    let place = Place { segment, offset, length: record.len() as u32 };
+    let (mine, is_partial, outline) = (object.mine(), object.is_partial(), Outline::of(&object));
+    let pointer = Placed { place, mine, is_partial, outline }.encode(stored_key, FORMAT_PLACED);
+    if 2 * pointer.len() <= record.len() { pointer } else { record.clone() }
+}
+
+/// Whether a change of this object that keeps its siblings should be stored and sent as an outline.
+///
+/// Metadata exists only at protocol level 4, so an older release never meets an amended pointer. An outline
+/// lacks the request history of a register, and the store must see the adds of a counter to recognize retries.
+pub fn is_worth_amending(object: &Object) -> bool {
+    let metadata = object.metadata();
+    !metadata.is_empty()
+        && !metadata.has_counter()
+        && !object.is_partial()
+        && object.history().is_empty()
+        && object.encoded_len() >= AMENDED_MIN
+}
+
+/// The encoded outline to offer to a replica that probably has the siblings of `object`.
+pub fn outline_to_send(object: &Object) -> Option<Bytes> {
+    is_worth_amending(object).then(|| {
+        let mut out = Vec::new();
+        Outline::of(object).encode_into(&mut out);
+        out.into()
+    })
+}
+
+/// Whether a pointer that has a [`place`] overrides parts of the record there.
+pub fn is_amended(pointer: &[u8]) -> bool {
+    pointer.first() == Some(&FORMAT_AMENDED)
+}
+
+/// The current record, given its pointer and the bytes that were `found` at the pointer's [`place`]. If
+/// those are missing or corrupt, [`open`] rejects the result.
+pub fn resolve(stored_key: &[u8], pointer: Bytes, found: Option<Bytes>) -> Bytes {
+    let Some(found) = found else { return pointer };
+    if !is_amended(&pointer) {
+        return found;
+    }
+    let Ok(logged) = decode(stored_key, found.clone()) else { return found };
+    let current = placed(stored_key, &pointer)
+        .and_then(|placed| Some(placed.as_ours(placed.outline.with_values_of(&logged)?)));
+    current.map_or(pointer, |current| encode(stored_key, &current).into())
+}
+
+/// Where a record is, if the database has its place; `None` also if that is damaged.
+pub fn place(stored_key: &[u8], stored: &[u8]) -> Option<Place> {
+    let (mut head, rest) = stored.split_at_checked(HEAD_BYTES)?;
+    let (format, expected, flags) = (head.get_u8(), head.get_u32(), head.get_u8());
+    // The format is not in the checksum, the flag is.
+    let format_flags = match format {
+        FORMAT_PLACED => IS_PLACED,
+        FORMAT_AMENDED => IS_PLACED | IS_AMENDED,
+        _ => return None,
+    };
+    if flags & (IS_PLACED | IS_AMENDED) != format_flags
+        || expected != checksum(stored_key, &stored[5..])
+    {
+        return None;
+    }
+    let mut rest = rest;
+    let segment = rest.try_get_u64().ok()?;
+    Some(Place { segment, offset: rest.try_get_u32().ok()?, length: rest.try_get_u32().ok()? })
+}
+
+/// All that the database has of a record that lies in the log.
+pub fn placed(stored_key: &[u8], stored: &Bytes) -> Option<Placed> {
+    let place = place(stored_key, stored)?;
+    let flags = stored[HEAD_BYTES - 1];
+    let mut rest = stored.slice(HEAD_BYTES + PLACE_BYTES..);
+    let mine = get_mine(flags & HAS_MINE, &mut rest).ok()?;
+    let outline = Outline::decode(rest).ok()?;
+    Some(Placed { place, mine, is_partial: flags & IS_PARTIAL != 0, outline })
+}
+
+/// The one write in a record, if its keyspace is one where the newest wins.
+pub fn newest(stored_key: &[u8], stored: &Bytes) -> Option<(Rank, Dot)> {
+    match placed(stored_key, stored) {
+        Some(placed) => placed.outline.newest(),
+        None => decode(stored_key, stored.clone()).ok()?.newest(),
+    }
+}
+
+/// How long a record is that the database has so.
+pub fn length(stored_key: &[u8], stored: &[u8]) -> usize {
+    place(stored_key, stored).map_or(stored.len(), |place| place.length as usize)
+}
+
+/// What a record counts for, as it is or as the database has it.
+pub fn derive(stored_key: &[u8], stored: &Bytes) -> Derived {
+    if let Some(Placed { outline, is_partial, .. }) = placed(stored_key, stored) {
+        return derive_from(stored_key, &outline, is_partial);
+    }
+    let object = decode(stored_key, stored.clone());
+    let is_damaged = object.is_err();
+    let object = object.unwrap_or_else(|_| Object::damaged());
+    Derived { is_damaged, ..derive_from(stored_key, &Outline::of(&object), object.is_partial()) }
+}
+
+fn derive_from(stored_key: &[u8], outline: &Outline, is_partial: bool) -> Derived {
+    Derived {
+        digest: Digest::of_outline(stored_key, outline, is_partial),
+        is_tombstone: !outline.has_value() && !is_partial,
+        has_tombstone: outline.has_tombstone(),
+        ends_ms: outline.ends_ms().filter(|_| !is_partial),
+        horizon_ms: if is_partial { u64::MAX } else { outline.horizon_ms() },
+        is_damaged: false,
+    }
+}
+
+/// What a coordinator takes of a client's key and value, before it compresses the value, and every
+/// later coordinator and client can check: CRC-32 (IEEE) of key, then value.
+pub fn value_checksum(key: &[u8], value: Option<&[u8]>) -> u32 {
+    checksum(key, value.unwrap_or_default())
+}
+
+fn checksum(first: &[u8], second: &[u8]) -> u32 {
+    let mut hasher = crc32fast::Hasher::new();
+    hasher.update(first);
+    hasher.update(second);
+    hasher.finalize()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kvd_core::id::RequestId;
+    use kvd_core::value::Value;
+    use kvd_core::version::hlc::Counter;
+    use kvd_core::version::object::Record;
+    use kvd_core::version::vector::Clock;
+    use proptest::prelude::*;
+
+    fn key() -> Vec<u8> {
+        stored_key(&Key::new(KeyspaceId::of("default"), Bytes::from_static(b"k")).unwrap())
+    }
+
+    fn object() -> Object {
+        let dot = Dot { actor: Actor(5), counter: Counter::at_ms(9) };
+        let mut clock = Clock::new();
+        clock.advance(dot);
+        let record = Record {
+            value: Some(Value::Plain("value".into())),
+            request: RequestId(3),
+            checksum: 1,
+            rank: None,
+            ends_ms: None,
+        };
+        let mine = Mine { incarnation: Incarnation(8), actor: Actor(5) };
+        Object::from_parts(clock, [(dot, record)]).with_mine(Some(mine))
+    }
+
+    #[test]
+    fn a_record_reads_back_with_its_actor() {
+        let bytes = encode(&key(), &object());
+        assert_eq!(decode(&key(), bytes.into()), Ok(object()));
+        let foreign = object().with_mine(None);
+        assert_eq!(decode(&key(), encode(&key(), &foreign).into()), Ok(foreign));
+        for partial in [object(), Object::damaged()].map(|copy| copy.with_partial(true)) {
+            assert_eq!(decode(&key(), encode(&key(), &partial).into()), Ok(partial));
+        }
+    }
+
+    #[test]
+    fn a_partial_copy_never_becomes_a_whole_one_by_damage_to_its_format() {
+        let mut bytes = encode(&key(), &object().with_partial(true));
+        bytes[0] = FORMAT;
+        assert_eq!(decode(&key(), bytes.into()), Err(BadRecord::Format));
+    }
+
+    #[test]
+    fn a_record_under_anothers_key_is_not_believed() {
+        let mut elsewhere = key();
+        elsewhere[0] ^= 1;
+        let bytes = encode(&key(), &object());
+        assert!(matches!(decode(&elsewhere, bytes.into()), Err(BadRecord::Checksum { .. })));
+    }
+
+    #[test]
+    fn a_large_record_is_known_by_its_place_and_counts_for_the_same() {
+        let small = Bytes::from(encode(&key(), &object()));
+        assert_eq!(stored(&key(), &small, (7, 4096)), small);
+        let dot = Dot { actor: Actor(5), counter: Counter::at_ms(9) };
+        let value = Some(Value::Plain(vec![7; PLACED_MIN].into()));
+        let record =
+            Record { value, request: RequestId(3), checksum: 1, rank: None, ends_ms: None };
+        let mine = object().mine();
+        let large = Object::from_parts(object().clock().clone(), [(dot, record)]).with_mine(mine);
+        let large = Bytes::from(encode(&key(), &large));
+        let placed = stored(&key(), &large, (7, 4096));
+        let length = large.len() as u32;
+        assert_eq!(place(&key(), &placed), Some(Place { segment: 7, offset: 4096, length }));
+        assert_eq!(derive(&key(), &placed), derive(&key(), &large));
+        assert_eq!(open(&key(), placed.clone()), Err(BadRecord::Missing));
+        assert_eq!(super::placed(&key(), &placed).unwrap().mine, mine);
+        for bit in 0..placed.len() * 8 {
+            let mut damaged = placed.to_vec();
+            damaged[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(place(&key(), &damaged), None, "bit {bit}");
+            assert!(open(&key(), damaged.clone().into()).is_err(), "bit {bit}");
+            assert!(derive(&key(), &damaged.into()).is_damaged, "bit {bit}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn every_flipped_bit_is_noticed(at in any::<prop::sample::Index>(), bit in 0u8..8) {
+            let mut bytes = encode(&key(), &object());
+            let at = at.index(bytes.len());
+            bytes[at] ^= 1 << bit;
+            prop_assert!(decode(&key(), bytes.into()).is_err());
+        }
+
+        #[test]
+        fn random_bytes_are_an_error_and_never_a_panic(bytes in prop::collection::vec(any::<u8>(), 0..100)) {
+            prop_assert!(decode(&key(), bytes.into()).is_err());
+        }
+    }
+}

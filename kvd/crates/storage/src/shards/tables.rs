@@ -1,0 +1,364 @@
+//! What a file of the database holds, and how one transaction changes it: records, and what is
+//! derived from them, the leaves of the Merkle tree, the list of tombstones, and when values end. All change with
+//! the records they are derived from, in the same transaction, by what the record was and what it
+//! is now: so replaying a log that was applied already changes nothing.
+
+use super::DatabaseError;
+use super::bulk::{self, Entry, Method};
+use super::runs::RUNS;
+use crate::record::{self, Derived, Place};
+use crate::stretch::LOOKS_MAX;
+use crate::wal::{self, Space};
+use bytes::{Buf, Bytes};
+use kvd_core::repair::merkle::{LEAF_BITS, Leaf, Span};
+use redb::{ReadTransaction, ReadableTable, Table, TableDefinition, TableHandle, WriteTransaction};
+use std::collections::{BTreeMap, BTreeSet};
+
+type Bytewise = TableDefinition<'static, &'static [u8], &'static [u8]>;
+
+pub(super) const RECORDS: Bytewise = TableDefinition::new("records");
+pub(super) const HINTS: Bytewise = TableDefinition::new("hints");
+/// Place and keyspace → leaf.
+pub(super) const TREE: Bytewise = TableDefinition::new("tree");
+/// Stored keys of records that are tombstones and nothing else.
+pub(super) const TOMBSTONES: TableDefinition<'static, &[u8], ()> =
+    TableDefinition::new("tombstones");
+/// When the last value of a record ends (Unix milliseconds), and its stored key.
+pub(super) const ENDS: TableDefinition<'static, &[u8], ()> = TableDefinition::new("ends");
+/// Segment of the log → bytes of the entries there of records and hints that lie in it.
+pub(super) const SEGMENTS: TableDefinition<'static, u64, u64> = TableDefinition::new("segments");
+
+/// The table of a space.
+pub(super) fn table(space: Space) -> Bytewise {
+    match space {
+        Space::Records => RECORDS,
+        Space::Hints => HINTS,
+    }
+}
+
+/// Bytes of a leaf's key before the keyspace id: its place, as the top bits of a token, so that a
+/// leaf is in the same file as its records.
+const PLACE_BYTES: usize = 4;
+const TREE_KEY_BYTES: usize = PLACE_BYTES + 8;
+const PLACE_SHIFT: u32 = 32 - LEAF_BITS;
+
+/// The key of a leaf.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) struct TreeKey(pub(super) [u8; TREE_KEY_BYTES]);
+
+impl TreeKey {
+    /// Of leaf `place` of a keyspace.
+    pub(super) fn new(place: u32, keyspace: u64) -> Self {
+        let mut key = [0; TREE_KEY_BYTES];
+        key[..PLACE_BYTES].copy_from_slice(&(place << PLACE_SHIFT).to_be_bytes());
+        key[PLACE_BYTES..].copy_from_slice(&keyspace.to_be_bytes());
+        Self(key)
+    }
+
+    /// Of the leaf a record belongs to.
+    fn of(stored_key: &[u8]) -> Option<Self> {
+        let (token, keyspace, _) = record::parse_key(stored_key)?;
+        Some(Self::new(Span::leaf_of(token).first, keyspace.0))
+    }
+
+    /// Place and keyspace of a stored leaf's key.
+    pub(super) fn parse(mut key: &[u8]) -> Option<(u32, u64)> {
+        let place = key.try_get_u32().ok()? >> PLACE_SHIFT;
+        Some((place, key.try_get_u64().ok()?))
+    }
+}
+
+/// A stored leaf.
+pub(super) fn parse_leaf(mut value: &[u8]) -> Option<Leaf> {
+    Some(Leaf { sum: value.try_get_u128().ok()?, records: value.try_get_u64().ok()? })
+}
+
+/// The first leaf in `span` that may hold something of a keyspace. Among too many of others it ends
+/// before it knows, with the leaf it got to.
+pub(super) fn next_leaf(
+    tree: &impl ReadableTable<&'static [u8], &'static [u8]>,
+    keyspace: u64,
+    span: Span,
+) -> Result<Option<u32>, DatabaseError> {
+    let (first, last) = (TreeKey::new(span.first, 0), TreeKey::new(span.end() - 1, u64::MAX));
+    for (looks, entry) in tree.range(&first.0[..]..=&last.0[..])?.enumerate() {
+        let Some((place, of)) = TreeKey::parse(entry?.0.value()) else { continue };
+        if of == keyspace || looks >= LOOKS_MAX {
+            return Ok(Some(place));
+        }
+    }
+    Ok(None)
+}
+
+/// The key in [`ENDS`].
+pub(super) fn end_key(ends_ms: u64, stored_key: &[u8]) -> Vec<u8> {
+    [&ends_ms.to_be_bytes()[..], stored_key].concat()
+}
+
+/// What [`end_key`] was made of.
+pub(super) fn parse_end(mut key: &[u8]) -> Option<(u64, Bytes)> {
+    let ends_ms = key.try_get_u64().ok()?;
+    Some((ends_ms, Bytes::copy_from_slice(key)))
+}
+
+fn leaf_bytes(leaf: Leaf) -> [u8; 24] {
+    let mut bytes = [0; 24];
+    bytes[..16].copy_from_slice(&leaf.sum.to_be_bytes());
+    bytes[16..].copy_from_slice(&leaf.records.to_be_bytes());
+    bytes
+}
+
+/// Makes every table, so that a reader finds it.
+pub(super) fn create(transaction: &WriteTransaction) -> Result<(), DatabaseError> {
+    transaction.open_table(RECORDS)?;
+    transaction.open_table(HINTS)?;
+    transaction.open_table(TREE)?;
+    transaction.open_table(TOMBSTONES)?;
+    transaction.open_table(ENDS)?;
+    transaction.open_table(SEGMENTS)?;
+    transaction.open_table(RUNS)?;
+    Ok(())
+}
+
+/// Whether an older kvd made the file: it lacks what is derived from records.
+pub(super) fn is_old(transaction: &ReadTransaction) -> Result<bool, DatabaseError> {
+    Ok(!transaction.list_tables()?.any(|table| table.name() == TREE.name()))
+}
+
+/// Makes the tables that such a file lacks, and fills them from its records.
+pub(super) fn upgrade(transaction: &WriteTransaction) -> Result<(), DatabaseError> {
+    create(transaction)?;
+    let records = transaction.open_table(RECORDS)?;
+    let mut tombstones = transaction.open_table(TOMBSTONES)?;
+    let mut leaves: BTreeMap<TreeKey, Leaf> = BTreeMap::new();
+    for entry in records.iter()? {
+        let (key, value) = entry?;
+        let Some(leaf) = TreeKey::of(key.value()) else { continue };
+        let derived = derive(key.value(), value.value());
+        leaves.entry(leaf).or_default().add(derived.digest);
+        if derived.is_tombstone {
+            tombstones.insert(key.value(), ())?;
+        }
+    }
+    let mut tree = transaction.open_table(TREE)?;
+    leaves.into_iter().try_for_each(|(key, leaf)| put_leaf(&mut tree, key, leaf))
+}
+
+/// How the leaves of one file change.
+#[derive(Default)]
+struct Changes {
+    /// By how much each grows; the sums wrap.
+    grown: BTreeMap<TreeKey, Leaf>,
+    /// Those a record was in that is damaged by now: what it counted for is not known.
+    unknown: BTreeSet<TreeKey>,
+}
+
+/// By how many bytes what lies in each segment of the log grows, keys and heads of entries included.
+#[derive(Default)]
+#[must_use = "what is not counted is given up"]
+pub(super) struct Lying(BTreeMap<u64, i64>);
+
+impl Lying {
+    /// What was in one place, if it was in the log, is in another.
+    pub(super) fn change(&mut self, key: &[u8], old: Option<Place>, new: Option<Place>) {
+        for (place, sign) in [(old, -1), (new, 1)] {
+            if let Some(place) = place {
+                let bytes = wal::entry_bytes(key.len(), place.length) as i64;
+                *self.0.entry(place.segment).or_default() += sign * bytes;
+            }
+        }
+    }
+
+    /// Counts it, in the transaction that changes the records.
+    pub(super) fn write(self, transaction: &WriteTransaction) -> Result<(), DatabaseError> {
+        let mut segments = transaction.open_table(SEGMENTS)?;
+        for (segment, grown) in self.0.into_iter().filter(|(_, grown)| *grown != 0) {
+            let before = segments.get(segment)?.map_or(0, |bytes| bytes.value());
+            match before.saturating_add_signed(grown) {
+                0 => drop(segments.remove(segment)?),
+                bytes => drop(segments.insert(segment, bytes)?),
+            }
+        }
+        Ok(())
+    }
+}
+
+fn derive(stored_key: &[u8], stored: &[u8]) -> Derived {
+    record::derive(stored_key, &Bytes::copy_from_slice(stored))
+}
+
+/// Writes records of one file; an empty one is taken away. Returns what then lies elsewhere in the log than the table
+/// had it.
+pub(super) fn write_records(
+    transaction: &WriteTransaction,
+    records: &[Entry<'_>],
+    method: Method,
+) -> Result<Lying, DatabaseError> {
+    let (mut changes, mut lying) = (Changes::default(), Lying::default());
+    let mut table = transaction.open_table(RECORDS)?;
+    let mut tombstones = transaction.open_table(TOMBSTONES)?;
+    let mut ends = transaction.open_table(ENDS)?;
+    bulk::write(&mut table, records, method, |(key, value), old| {
+        let place = old.as_ref().and_then(|old| record::place(key, old));
+        lying.change(key, place, record::place(key, value));
+        let Some(leaf) = TreeKey::of(key) else { return Ok(()) };
+        let was = old.map(|old| record::derive(key, &old));
+        let is = (!value.is_empty()).then(|| derive(key, value));
+        let grown = changes.grown.entry(leaf).or_default();
+        is.iter().for_each(|is| grown.add(is.digest));
+        match &was {
+            Some(was) if was.is_damaged => drop(changes.unknown.insert(leaf)),
+            Some(was) => grown.remove(was.digest),
+            None => {}
+        }
+        let end = |it: &Option<Derived>| it.as_ref().and_then(|it| it.ends_ms);
+        if end(&was) != end(&is) {
+            if let Some(ends_ms) = end(&was) {
+                ends.remove(&end_key(ends_ms, key)[..])?;
+            }
+            if let Some(ends_ms) = end(&is) {
+                ends.insert(&end_key(ends_ms, key)[..], ())?;
+            }
+        }
+        let was_tombstone = was.is_none_or(|was| was.is_tombstone || was.is_damaged);
+        match is.is_some_and(|is| is.is_tombstone) {
+            true => drop(tombstones.insert(key, ())?),
+            // Most records never were one: not looked for.
+            false if was_tombstone => drop(tombstones.remove(key)?),
+            false => {}
+        }
+        Ok(())
+    })?;
+    write_leaves(&mut transaction.open_table(TREE)?, &table, &changes, method)?;
+    Ok(lying)
+}
+
+fn write_leaves(
+    tree: &mut Table<'_, &'static [u8], &'static [u8]>,
+    records: &impl ReadableTable<&'static [u8], &'static [u8]>,
+    changes: &Changes,
+    method: Method,
+) -> Result<(), DatabaseError> {
+    let mut leaves = Vec::with_capacity(changes.grown.len());
+    // A record that only moved in the log changes none.
+    let is_changed = |(key, grown): &(&TreeKey, &Leaf)| {
+        **grown != Leaf::default() || changes.unknown.contains(key)
+    };
+    for (key, grown) in changes.grown.iter().filter(is_changed) {
+        let leaf = match changes.unknown.contains(key) {
+            true => build_leaf(records, *key)?,
+            false => {
+                let before = tree.get(&key.0[..])?.and_then(|leaf| parse_leaf(leaf.value()));
+                let before = before.unwrap_or_default();
+                Leaf {
+                    sum: before.sum.wrapping_add(grown.sum),
+                    records: before.records.wrapping_add(grown.records),
+                }
+            }
+        };
+        leaves.push((key, (!leaf.is_empty()).then(|| leaf_bytes(leaf))));
+    }
+    let leaves = leaves.iter().map(|(key, leaf)| (&key.0[..], leaf.as_slice().as_flattened()));
+    bulk::write(tree, &leaves.collect::<Vec<_>>(), method, |_, _| Ok(()))
+}
+
+/// A leaf built from its records.
+fn build_leaf(
+    records: &impl ReadableTable<&'static [u8], &'static [u8]>,
+    key: TreeKey,
+) -> Result<Leaf, DatabaseError> {
+    let mut leaf = Leaf::default();
+    let Some((place, _)) = TreeKey::parse(&key.0) else { return Ok(leaf) };
+    let (first, last) = Span { first: place, leaves: 1 }.tokens();
+    for entry in records.range(&first.to_bytes()[..]..)? {
+        let (stored_key, value) = entry?;
+        match record::parse_key(stored_key.value()) {
+            Some((token, ..)) if token > last => break,
+            _ if TreeKey::of(stored_key.value()) != Some(key) => {}
+            _ => leaf.add(derive(stored_key.value(), value.value()).digest),
+        }
+    }
+    Ok(leaf)
+}
+
+fn put_leaf(
+    tree: &mut Table<'_, &'static [u8], &'static [u8]>,
+    key: TreeKey,
+    leaf: Leaf,
+) -> Result<(), DatabaseError> {
+    match leaf.is_empty() {
+        true => drop(tree.remove(&key.0[..])?),
+        false => drop(tree.insert(&key.0[..], &leaf_bytes(leaf)[..])?),
+    }
+    Ok(())
+}
+
+/// Writes hints of one file; an empty one is taken away.
+pub(super) fn write_hints<'a>(
+    transaction: &WriteTransaction,
+    hints: impl Iterator<Item = (&'a [u8], &'a [u8])>,
+) -> Result<(), DatabaseError> {
+    let (mut table, mut lying) = (transaction.open_table(HINTS)?, Lying::default());
+    for (key, value) in hints {
+        let old = match value.is_empty() {
+            true => table.remove(key)?,
+            false => table.insert(key, value)?,
+        };
+        let place = old.as_ref().and_then(|old| record::place(key, old.value()));
+        lying.change(key, place, record::place(key, value));
+    }
+    lying.write(transaction)
+}
+
+/// Rebuilds leaves from their records; returns how many were wrong.
+pub(super) fn rebuild_leaves(
+    transaction: &WriteTransaction,
+    keys: &BTreeSet<TreeKey>,
+) -> Result<u64, DatabaseError> {
+    let records = transaction.open_table(RECORDS)?;
+    let mut tree = transaction.open_table(TREE)?;
+    let mut wrong = 0;
+    for key in keys {
+        let right = build_leaf(&records, *key)?;
+        let stored = tree.get(&key.0[..])?.and_then(|leaf| parse_leaf(leaf.value()));
+        if stored.unwrap_or_default() != right {
+            wrong += 1;
+            put_leaf(&mut tree, *key, right)?;
+        }
+    }
+    Ok(wrong)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kvd_core::id::KeyspaceId;
+    use kvd_core::key::Key;
+    use kvd_core::version::object::Object;
+    use redb::backends::InMemoryBackend;
+
+    #[test]
+    fn a_wrong_leaf_is_rebuilt_and_counted() {
+        let memory = InMemoryBackend::new();
+        let database = redb::Database::builder().create_with_backend(memory).unwrap();
+        let transaction = database.begin_write().unwrap();
+        create(&transaction).unwrap();
+        let key = Key::new(KeyspaceId::of("default"), Bytes::from_static(b"k")).unwrap();
+        let key = record::stored_key(&key);
+        let value = record::encode(&key, &Object::default());
+        let lying = write_records(&transaction, &[(&key, &value)], Method::Insert).unwrap();
+        lying.write(&transaction).unwrap();
+        let place = TreeKey::of(&key).unwrap();
+        let stored = || {
+            let tree = transaction.open_table(TREE).unwrap();
+            let leaf = tree.get(&place.0[..]).unwrap().unwrap();
+            parse_leaf(leaf.value()).unwrap()
+        };
+        let right = stored();
+        let wrong = Leaf { sum: !right.sum, records: 2 };
+        put_leaf(&mut transaction.open_table(TREE).unwrap(), place, wrong).unwrap();
+        assert_eq!(rebuild_leaves(&transaction, &[place].into()).unwrap(), 1);
+        assert_eq!(stored(), right);
+        assert_eq!(rebuild_leaves(&transaction, &[place].into()).unwrap(), 0);
+    }
+}

@@ -1,0 +1,278 @@
+//! Runs and tables together against a plain map.
+
+use super::{Copy, SHARDS, Shards, shard_of};
+use crate::disk::RealDisk;
+use crate::recent::Layer;
+use crate::stretch::Wanted;
+use crate::wal::{Entry, Space, entry_bytes};
+use crate::{record, run};
+use bytes::Bytes;
+use kvd_core::id::{KeyspaceId, RequestId};
+use kvd_core::key::Key;
+use kvd_core::quorum::scan::Order;
+use kvd_core::repair::merkle::{LEAVES, Leaf, Span};
+use kvd_core::value::Value;
+use kvd_core::version::hlc::Counter;
+use kvd_core::version::object::{Object, Record};
+use kvd_core::version::vector::{Actor, Clock, Dot};
+use proptest::prelude::*;
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use tempfile::TempDir;
+
+const KEYSPACES: [KeyspaceId; 2] = [KeyspaceId(1), KeyspaceId(2)];
+
+/// Keys; one in eight is in a keyspace of its own.
+const KEYS: u16 = 600;
+
+#[derive(Clone, Debug)]
+enum Step {
+    /// A layer with new states of some keys: how long each value is, or `None` where it goes.
+    Checkpoint(Vec<(u16, Option<u16>)>),
+    Merge {
+        pieces: usize,
+    },
+    /// Each file is written anew, while some keys change.
+    Compact(Vec<(u16, Option<u16>)>),
+    Reopen,
+}
+
+fn step() -> impl Strategy<Value = Step> {
+    let length = prop_oneof![3 => (0..600_u16).prop_map(Some), 1 => Just(None)];
+    let writes = prop::collection::vec((0..KEYS, length), 1..30);
+    prop_oneof![
+        6 => writes.clone().prop_map(Step::Checkpoint),
+        1 => writes.prop_map(Step::Compact),
+        2 => (1..3_usize).prop_map(|pieces| Step::Merge { pieces }),
+        1 => Just(Step::Reopen),
+    ]
+}
+
+fn stored_key(number: u16) -> Bytes {
+    let keyspace = KEYSPACES[usize::from(number.is_multiple_of(8))];
+    let key = Key::new(keyspace, Bytes::from(format!("key-{number}"))).unwrap();
+    record::stored_key(&key).into()
+}
+
+/// What the database is given for a key that was written as the `version`th thing of all.
+fn stored(key: &Bytes, version: u64, length: u16) -> Bytes {
+    let dot = Dot { actor: Actor(7), counter: Counter(version) };
+    let mut clock = Clock::new();
+    clock.advance(dot);
+    let value = Some(Value::Plain(vec![version as u8; length.into()].into()));
+    let record = Record { value, request: RequestId(1), checksum: 0, rank: None, ends_ms: None };
+    let record = record::encode(key, &Object::from_parts(clock, [(dot, record)]));
+    record::stored(key, &record.into(), (version, 4096))
+}
+
+struct Model {
+    dir: TempDir,
+    shards: Shards,
+    records: BTreeMap<Bytes, Bytes>,
+    writes: u64,
+    layers: u64,
+    /// Steps that left runs.
+    had_runs: usize,
+}
+
+fn open(dir: &TempDir, is_new: bool) -> Shards {
+    let disk = RealDisk::new(dir.path()).unwrap();
+    Shards::open(&disk, (is_new, true), 1 << 20).unwrap_or_else(|error| panic!("{error:?}"))
+}
+
+impl Model {
+    fn new() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let shards = open(&dir, true);
+        let records = BTreeMap::new();
+        let mut model = Self { dir, shards, records, writes: 0, layers: 0, had_runs: 0 };
+        model.bring_in((0..KEYS).map(|key| (key, Some(9))), None);
+        model
+    }
+
+    fn counts(&self) -> [u64; SHARDS] {
+        let mut counts = [0; SHARDS];
+        self.records.keys().for_each(|key| counts[shard_of(Space::Records, key)] += 1);
+        counts
+    }
+
+    fn bring_in(
+        &mut self,
+        writes: impl Iterator<Item = (u16, Option<u16>)>,
+        copy: Option<&mut Copy>,
+    ) {
+        let (before, mut layer) = (self.counts(), Layer::default());
+        for (key, length) in writes {
+            self.writes += 1;
+            let key = stored_key(key);
+            let value = length.map_or_else(Bytes::new, |it| stored(&key, self.writes, it));
+            match value.is_empty() {
+                true => drop(self.records.remove(&key)),
+                false => drop(self.records.insert(key.clone(), value.clone())),
+            }
+            layer.insert(Entry::Record { space: Space::Records, key, value });
+        }
+        self.layers += 1;
+        let counts = self.shards.records_with(&layer, before).unwrap();
+        assert_eq!(counts, self.counts());
+        let brought = self.shards.checkpoint(&layer, self.layers, counts).unwrap();
+        copy.into_iter().for_each(|copy| copy.take_in(&layer, brought[copy.index()]).unwrap());
+    }
+
+    fn make(&mut self, step: Step) {
+        match step {
+            Step::Checkpoint(writes) => self.bring_in(writes.into_iter(), None),
+            Step::Compact(writes) => {
+                let disk = RealDisk::new(self.dir.path()).unwrap();
+                for index in 0..SHARDS {
+                    let mut copy = Copy::begin(&disk, index).unwrap();
+                    copy.step(&self.shards, 4096).unwrap();
+                    self.bring_in(writes.iter().copied(), Some(&mut copy));
+                    while !copy.is_complete() {
+                        copy.step(&self.shards, 1 << 20).unwrap();
+                    }
+                    copy.finish(&self.shards, &disk).unwrap();
+                }
+            }
+            Step::Merge { pieces } => {
+                for mut merging in self.shards.mergings() {
+                    for _ in 0..pieces {
+                        self.shards.merge(&mut merging).unwrap();
+                    }
+                }
+            }
+            Step::Reopen => {
+                let elsewhere = tempfile::tempdir().unwrap();
+                self.shards = open(&elsewhere, true); // two handles of a file may not meet
+                self.shards = open(&self.dir, false);
+            }
+        }
+        self.had_runs += usize::from(!self.shards.mergings().is_empty());
+    }
+
+    fn check(&self) {
+        for number in 0..KEYS {
+            let key = stored_key(number);
+            let found = self.shards.record(Space::Records, &key).unwrap();
+            assert_eq!(found.as_ref(), self.records.get(&key));
+        }
+        assert_eq!(self.shards.records().unwrap(), self.counts());
+        let mut lying: BTreeMap<u64, u64> = BTreeMap::new();
+        for (key, stored) in &self.records {
+            if let Some(place) = record::place(key, stored) {
+                *lying.entry(place.segment).or_default() += entry_bytes(key.len(), place.length);
+            }
+        }
+        assert_eq!(self.shards.lying().unwrap(), lying, "else it is given up, or kept for nothing");
+        for wanted in [Wanted::All, Wanted::Of(KEYSPACES[1], b"")] {
+            let (mut from, mut found) = (Vec::new(), Vec::new());
+            loop {
+                let range = (&from[..], Bound::Unbounded);
+                let page =
+                    self.shards.stretch(Space::Records, range, wanted, (50, 1 << 20)).unwrap();
+                let next = page.next();
+                found.extend(page.records.into_iter().filter(|(_, value)| !value.is_empty()));
+                let Some(next) = next else { break };
+                from = next;
+            }
+            let expected = self.records.iter().filter(|(key, _)| wanted.takes(key));
+            assert!(expected.eq(found.iter().map(|(key, value)| (key, value))));
+        }
+        for (start, keyspace) in self.records.keys().step_by(50).zip(KEYSPACES.iter().cycle()) {
+            let wanted = Wanted::Of(*keyspace, b"");
+            let first = self.records.range(start.clone()..).find(|(key, _)| wanted.takes(key));
+            let (token, ..) = record::parse_key(start).unwrap();
+            let leaf = self.shards.next_leaf(keyspace.0, Span::leaf_of(token).first).unwrap();
+            let leaf = leaf.map(|first| Span { first, leaves: 1 }.token().to_bytes().to_vec());
+            let in_runs = self.shards.next_in_runs(*keyspace, start).unwrap();
+            let next = leaf.into_iter().chain(in_runs.map(|key| key.to_vec())).min();
+            let is_known =
+                first.is_none_or(|(key, _)| next.is_some_and(|next| next[..] <= key[..]));
+            assert!(is_known, "a scan would pass over it");
+        }
+        let keys = (self.records.keys().next().unwrap(), self.records.keys().nth(40).unwrap());
+        let down = self.shards.walk((keys.0, keys.1), Order::Descending, (99, 1 << 20)).unwrap();
+        let found = down.records.iter().filter(|(_, value)| !value.is_empty());
+        let expected = self.records.range::<Bytes, _>(keys.0..keys.1).rev();
+        assert!(expected.eq(found.map(|(key, value)| (key, value))));
+    }
+
+    /// With all runs merged the tree is that of the records.
+    fn check_tree(&self) {
+        self.shards.merge_all().unwrap();
+        for keyspace in KEYSPACES {
+            let mut expected: BTreeMap<u32, Leaf> = BTreeMap::new();
+            for (key, value) in &self.records {
+                let (token, of, _) = record::parse_key(key).unwrap();
+                if of == keyspace {
+                    let leaf = expected.entry(Span::leaf_of(token).first).or_default();
+                    leaf.add(record::derive(key, value).digest);
+                }
+            }
+            let leaves = self.shards.leaves(keyspace.0, Span { first: 0, leaves: LEAVES }).unwrap();
+            assert!(leaves.into_iter().eq(expected));
+        }
+    }
+}
+
+#[test]
+fn without_runs_records_are_counted_in_the_table() {
+    let model = Model::new();
+    let mut layer = Layer::default();
+    for (key, value) in &model.records {
+        let (key, value) = (key.clone(), value.clone());
+        layer.insert(Entry::Record { space: Space::Records, key, value });
+    }
+    // As when a crash left some of a layer in the table, and not how many that makes.
+    model.shards.checkpoint(&layer, 9, [0; SHARDS]).unwrap();
+    assert_eq!(model.shards.records().unwrap(), model.counts());
+}
+
+#[test]
+fn the_filter_of_a_growing_table_has_all_its_keys_and_few_others() {
+    let mut model = Model::new();
+    model.make(Step::Reopen);
+    // Each filter takes several checkpoints to make, and keys come in behind where it has got to.
+    for first in (KEYS..8 * KEYS).step_by(100) {
+        model.bring_in((first..first + 100).map(|key| (key, Some(9))), None);
+        model.shards.merge_all().unwrap();
+        for key in model.records.keys() {
+            assert!(model.shards.record(Space::Records, key).unwrap().is_some());
+        }
+    }
+    tells_most_new_keys(&model);
+}
+
+#[test]
+fn a_filter_that_a_flood_of_keys_has_filled_is_made_anew() {
+    let mut model = Model::new();
+    model.make(Step::Reopen);
+    for keys in [0..20, KEYS..20_000, 0..6000] {
+        model.bring_in(keys.map(|key| (key, Some(9))), None);
+    }
+    tells_most_new_keys(&model);
+}
+
+fn tells_most_new_keys(model: &Model) {
+    let seems_there = |key: &Bytes| {
+        let filter = model.shards.shard(shard_of(Space::Records, key)).keys.filter();
+        filter.unwrap().may_have(run::hash(key))
+    };
+    let wrongly = (50_000..51_000).map(stored_key).filter(seems_there).count();
+    assert!(wrongly < 150, "{wrongly} of 1,000");
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 12, ..ProptestConfig::default() })]
+    #[test]
+    fn runs_over_a_table_are_one_map(steps in prop::collection::vec(step(), 10..20)) {
+        let mut model = Model::new();
+        for step in steps {
+            model.make(step);
+            model.check();
+        }
+        prop_assert!(model.had_runs > 0);
+        model.check_tree();
+        model.check();
+    }
+}

@@ -1,0 +1,156 @@
+//! A stretch of records in key order: which of them are wanted, what was found, and how far it was
+//! looked. Keyspaces lie mixed by token, so what one holds is often a few records among many of
+//! others: of those only the keys are looked at.
+
+use super::record;
+use bytes::Bytes;
+use kvd_core::id::KeyspaceId;
+use kvd_core::quorum::scan::Order;
+use std::collections::BTreeMap;
+
+/// A stretch ends after so many records looked at, whether or not they were wanted.
+pub const LOOKS_MAX: usize = 16 * 1024;
+
+/// Which records of a range are wanted.
+#[derive(Clone, Copy, Debug)]
+pub enum Wanted<'a> {
+    /// All of them.
+    All,
+    /// Those of a keyspace whose keys start so.
+    Of(KeyspaceId, &'a [u8]),
+}
+
+impl Wanted<'_> {
+    /// Whether the record under this stored key is.
+    pub fn takes(self, stored_key: &[u8]) -> bool {
+        match self {
+            Self::All => true,
+            Self::Of(keyspace, prefix) => record::parse_key(stored_key)
+                .is_some_and(|(_, of, key)| of == keyspace && key.starts_with(prefix)),
+        }
+    }
+}
+
+/// What was found of a range.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct Stretch {
+    /// Stored keys and records, in the order of the range. An empty record says that the key is gone.
+    pub records: Vec<(Bytes, Bytes)>,
+    /// The last key looked at; `None`: the range was looked through.
+    pub through: Option<Bytes>,
+}
+
+impl Stretch {
+    /// What `records`, which are in order, have of what is wanted, up to `limit` of them.
+    pub fn of<'a>(
+        records: impl Iterator<Item = (&'a Bytes, &'a Bytes)>,
+        wanted: Wanted<'_>,
+        limit: usize,
+    ) -> Self {
+        let mut found = Self::default();
+        for (looks, (key, value)) in (1..).zip(records) {
+            if wanted.takes(key) {
+                found.records.push((key.clone(), value.clone()));
+            }
+            if found.records.len() >= limit || looks >= LOOKS_MAX {
+                found.through = Some(key.clone());
+                break;
+            }
+        }
+        found
+    }
+
+    /// Ends it once its records come to so many bytes, each as long as `length` says.
+    pub fn cut(&mut self, bytes_max: usize, length: impl Fn(&[u8], &[u8]) -> usize) {
+        let mut bytes = 0;
+        let full = self.records.iter().position(|(key, value)| {
+            bytes += length(key, value);
+            bytes >= bytes_max
+        });
+        if let Some(last) = full.filter(|last| last + 1 < self.records.len()) {
+            self.records.truncate(last + 1);
+            self.through = self.records.last().map(|(key, _)| key.clone());
+        }
+    }
+
+    /// This one over an older one of the same range, both in this order.
+    pub fn over(self, older: Self, order: Order) -> Self {
+        // Beyond the end of the shorter one, the other may hide what it does not hold.
+        let ends = self.through.into_iter().chain(older.through);
+        let through = ends.reduce(|one, other| order.nearer(one, other));
+        let mut merged: BTreeMap<Bytes, Bytes> = older.records.into_iter().collect();
+        merged.extend(self.records);
+        let is_sure = |key: &Bytes| through.as_ref().is_none_or(|end| order.reaches(end, key));
+        let sure = |(key, _): &(Bytes, Bytes)| is_sure(key);
+        let records = match order {
+            Order::Ascending => merged.into_iter().take_while(sure).collect(),
+            Order::Descending => merged.into_iter().rev().take_while(sure).collect(),
+        };
+        Self { records, through }
+    }
+
+    /// Where the next one starts, if there may be more.
+    pub fn next(&self) -> Option<Vec<u8>> {
+        self.through.as_ref().map(|last| [&last[..], &[0]].concat())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn of(names: &str, limit: usize) -> Stretch {
+        let records: BTreeMap<Bytes, Bytes> = names
+            .split_whitespace()
+            .map(|name| name.split_at(1))
+            .map(|(key, value)| (key.to_owned().into(), value.to_owned().into()))
+            .collect();
+        Stretch::of(records.iter(), Wanted::All, limit)
+    }
+
+    #[test]
+    fn the_newer_one_hides_the_older_and_neither_says_more_than_it_knows() {
+        let up = Order::Ascending;
+        let over = of("a2 c", 9).over(of("a1 b1 c1 d1", 9), up);
+        assert_eq!(over, of("a2 b1 c d1", 9), "c is gone");
+        assert_eq!(over.next(), None);
+        // Of what comes after b the older one has not said anything.
+        let over = of("a2 d2", 9).over(of("a1 b1 c1 d1", 2), up);
+        assert_eq!((over.records, over.through), (of("a2 b1", 9).records, Some("b".into())));
+        // Walked down, neither has said anything of what comes before c.
+        let down = |names: &str, through: &str| {
+            let mut records = of(names, 9).records;
+            records.reverse();
+            let through = Some(Bytes::from(through.to_owned())).filter(|it| !it.is_empty());
+            Stretch { records, through }
+        };
+        let over = down("a2 d2", "").over(down("c1 d1", "c"), Order::Descending);
+        assert_eq!(over, down("c1 d2", "c"));
+    }
+
+    #[test]
+    fn a_stretch_is_cut_where_it_is_long_enough_and_says_so() {
+        let mut cut = of("a1 b22 c333 d4", 9);
+        cut.cut(3, |_, value| value.len());
+        assert_eq!((cut.records, cut.through), (of("a1 b22", 9).records, Some("b".into())));
+        let mut whole = of("a1 b22", 9);
+        whole.cut(3, |_, value| value.len());
+        assert_eq!(whole, of("a1 b22", 9));
+    }
+
+    #[test]
+    fn what_is_not_wanted_is_passed_over_and_counts_as_looked_at() {
+        let of = |keyspace, key: &[u8]| {
+            let stored =
+                record::stored_place(proto_base::token::Token(7), KeyspaceId(keyspace), key);
+            (Bytes::from(stored), Bytes::from_static(b"record"))
+        };
+        let ours = [of(3, b"user/1"), of(3, b"user/2")];
+        let others = (0..LOOKS_MAX as u32 - 2).map(|number| of(2, &number.to_be_bytes()));
+        let records: BTreeMap<Bytes, Bytes> =
+            others.chain(ours.clone()).chain([of(3, b"order/1"), of(4, b"user/3")]).collect();
+        let found = Stretch::of(records.iter(), Wanted::Of(KeyspaceId(3), b"user/"), 9);
+        assert_eq!(found.records, ours[..1]);
+        assert_eq!(found.through.as_ref(), Some(&ours[0].0));
+    }
+}

@@ -1,0 +1,110 @@
+//! Answers of a store, which must come.
+
+use crate::model::{Failure, wrong};
+use bytes::Bytes;
+use kvd_core::id::KeyspaceId;
+use kvd_core::key::Key;
+use kvd_core::version::object::Object;
+use kvd_storage::{Answer, Compaction, Store, StoreError};
+use proto_base::token::Token;
+use std::collections::BTreeMap;
+use std::future::Future;
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Wake, Waker};
+use std::thread::{self, Thread};
+use std::time::{Duration, Instant};
+
+/// No answer comes later than this, unless something is stuck.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+struct Unpark(Thread);
+
+impl Wake for Unpark {
+    fn wake(self: Arc<Self>) {
+        self.0.unpark();
+    }
+}
+
+/// What `work` leads to, unless it takes too long.
+fn block_on<T>(work: impl Future<Output = T>) -> Option<T> {
+    let (mut work, started) = (pin!(work), Instant::now());
+    let waker = Waker::from(Arc::new(Unpark(thread::current())));
+    loop {
+        match work.as_mut().poll(&mut Context::from_waker(&waker)) {
+            Poll::Ready(done) => return Some(done),
+            Poll::Pending if started.elapsed() > PATIENCE => return None,
+            Poll::Pending => thread::park_timeout(PATIENCE),
+        }
+    }
+}
+
+/// The answer, which must come: a caller is never left without.
+pub(crate) fn wait<T>(answer: Answer<T>) -> Result<Result<T, StoreError>, Failure> {
+    match block_on(answer) {
+        Some(Ok(answer)) => Ok(answer),
+        Some(Err(_)) => wrong("a caller was left without an answer"),
+        None => wrong("no answer comes"),
+    }
+}
+
+/// How a compaction went, once it is over. `None`: the store stopped in it.
+pub(crate) fn compacted(store: &Store) -> Option<Compaction> {
+    let (mut compaction, mut stopped) = (store.compaction(), store.stopped());
+    let over = async {
+        let (mut ended, mut broken) = (
+            pin!(compaction.wait_for(|compaction| !compaction.running)),
+            pin!(stopped.wait_for(Option::is_some)),
+        );
+        std::future::poll_fn(|context| {
+            if let Poll::Ready(Ok(ended)) = ended.as_mut().poll(context) {
+                return Poll::Ready(Some(ended.clone()));
+            }
+            broken.as_mut().poll(context).map(|_| None)
+        })
+        .await
+    };
+    block_on(over).expect("a compaction comes to its end")
+}
+
+pub(crate) const FACTS: [&str; 3] = ["cluster", "layout", "colour"];
+
+/// A store that stopped says why, and answers nothing else any more.
+pub(crate) fn refuses_everything(store: &Store, key: &Key) -> Result<(), Failure> {
+    let why = store.stopped().borrow().clone();
+    if why.is_none_or(|why| why.is_empty()) {
+        return wrong("a store that stopped does not say why");
+    }
+    let refused = |error: Option<StoreError>| matches!(error, Some(StoreError::Stopped(_)));
+    let written = wait(store.merge(key.clone(), Object::default()))?;
+    let fact = wait(store.put_fact(FACTS[0], vec![1]))?;
+    let all = [store.read(key).err(), store.fact(FACTS[0]).err(), written.err(), fact.err()];
+    if !all.into_iter().all(refused) || store.close().is_some() {
+        return wrong("a store that stopped still answers");
+    }
+    Ok(())
+}
+
+/// Every key and copy of both keyspaces, by pages.
+pub(crate) fn scan_all(store: &Store, limit: usize) -> Result<BTreeMap<Key, Object>, Failure> {
+    let mut found = BTreeMap::new();
+    for keyspace in ["default", "other"].map(KeyspaceId::of) {
+        let mut from = (Token(0), Bytes::new());
+        loop {
+            let page = store.scan(keyspace, &from, Token(u128::MAX), b"", limit);
+            let page = page.map_err(|error| Failure::Wrong(error.to_string()))?;
+            for (key, object) in page.entries {
+                let key = Key::new(keyspace, key).unwrap();
+                if found.insert(key.clone(), object).is_some() {
+                    return wrong(format!("a scan shows {key:?} twice"));
+                }
+            }
+            match page.through {
+                Some(place) if place > from => from = place,
+                Some(_) => return wrong("a scan does not get on"),
+                None => break,
+            }
+        }
+    }
+    Ok(found)
+}

@@ -1,0 +1,182 @@
+//! Bits that flip, in the log and in the database.
+
+use crate::answers::{FACTS, refuses_everything, scan_all, wait};
+use crate::model::{check_values, shown};
+use crate::node::{Node, key};
+use crate::seed;
+use crate::simdisk::{PANIC, Rng, SimDisk};
+use kvd_core::value::Value;
+use kvd_core::version::object::Record;
+use kvd_runtime::clock;
+use kvd_storage::StoreError;
+use kvd_storage::disk::Disk;
+use std::mem::ManuallyDrop;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+/// How often damage was met with what.
+#[derive(Default, Debug)]
+struct Met {
+    bad_record: u32,
+    absent: u32,
+    whole: u32,
+    not_opened: u32,
+    stopped: u32,
+}
+
+/// When damage comes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum When {
+    AtRest,
+    Running,
+}
+
+/// Reads everything from a store whose files are damaged: no wrong byte, no panic.
+fn read_damaged(node: &Node, when: When, damage: impl Fn(&SimDisk)) -> Met {
+    let mut met = Met::default();
+    if when == When::AtRest {
+        damage(&node.disk);
+    }
+    let opened = catch_unwind(AssertUnwindSafe(|| node.open())).expect("opening does not panic");
+    let Ok((directory, store)) = opened else {
+        met.not_opened += 1;
+        return met;
+    };
+    if when == When::Running {
+        damage(&node.disk);
+    }
+    for (key, value) in &node.acked {
+        let found = catch_unwind(AssertUnwindSafe(|| store.read(key)));
+        match found.expect("reading does not panic") {
+            Ok(None) => met.absent += 1,
+            Ok(Some(object)) => {
+                let is_it = |record: &Record| record.value == Some(Value::Plain(value.clone()));
+                assert!(object.siblings().values().any(is_it), "{key:?}: {}", shown(Some(&object)));
+                check_values(key, &object).unwrap();
+                met.whole += 1;
+            }
+            Err(StoreError::BadRecord) => met.bad_record += 1,
+            Err(StoreError::Stopped(_)) => met.stopped += 1,
+            Err(other) => panic!("{key:?}: {other}"),
+        }
+    }
+    let scanned = catch_unwind(AssertUnwindSafe(|| scan_all(&store, 7)));
+    let scanned = scanned.expect("a scan does not panic");
+    for (key, object) in scanned.into_iter().flatten().filter(|(_, it)| !it.is_partial()) {
+        check_values(&key, &object).unwrap();
+        let expected = node.acked.get(&key).expect("no other key was written");
+        let is_it = |record: &Record| record.value == Some(Value::Plain(expected.clone()));
+        assert!(object.siblings().values().any(is_it), "{key:?}: {}", shown(Some(&object)));
+    }
+    // A writer that meets the damage may stop, in words; nobody waits forever.
+    let _ = wait(store.put_fact(FACTS[0], vec![1])).unwrap();
+    let _ = wait(store.checkpoint()).unwrap();
+    drop((store, directory));
+    met
+}
+
+/// A node that stopped, with a hundred keys in its shards.
+fn node_at_rest() -> Node {
+    let mut node = Node::new();
+    let (mut directory, store) = node.open().unwrap();
+    node.put_all_of(&store, 100);
+    directory.stopped_cleanly(store.close().unwrap()).unwrap();
+    drop((store, directory));
+    node.disk = node.disk.restart();
+    node
+}
+
+fn find(bytes: &[u8], what: &[u8]) -> Vec<u64> {
+    let places = bytes.windows(what.len()).enumerate();
+    places.filter(|(_, window)| *window == what).map(|(at, _)| at as u64).collect()
+}
+
+#[test]
+fn a_bit_flipped_in_a_record_is_noticed_when_it_is_read() {
+    let mut rng = Rng::new(seed().unwrap_or_else(clock::random_u64));
+    for _ in 0..8 {
+        let node = node_at_rest();
+        let (_, value) = node.acked.iter().nth(rng.below(100) as usize).unwrap();
+        let mut flipped = 0;
+        for file in node.disk.list().unwrap().iter().filter(|name| !name.starts_with("spare-")) {
+            for at in find(&node.disk.bytes_of(file), value) {
+                node.disk.flip_bit(file, at + rng.below(value.len() as u64), 3);
+                flipped += 1;
+            }
+        }
+        assert!(flipped > 0, "the value is in the log, or in a shard");
+        let met = read_damaged(&node, When::AtRest, |_| {});
+        assert_eq!((met.bad_record, met.whole), (1, 99), "{met:?}");
+    }
+}
+
+#[test]
+fn a_bit_flipped_anywhere_in_a_shard_never_shows_a_wrong_byte() {
+    // Always the same places: what redb makes of a damaged page of its own is not ours to prove on
+    // fresh seeds each time; KVD_SEED tries others.
+    let first = seed().unwrap_or(20_071_014);
+    let mut rng = Rng::new(first);
+    let mut all = Vec::new();
+    for round in 0..100 {
+        let when = if round % 2 == 0 { When::AtRest } else { When::Running };
+        let node = node_at_rest();
+        let shard = format!("shard-{}.redb", rng.below(4));
+        let bytes = node.disk.bytes_of(&shard);
+        let used: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at] != 0).collect();
+        let (at, bit) = (*rng.pick(&used) as u64, rng.below(8) as u8);
+        println!("seed {first}: {shard} at {at}, bit {bit}");
+        all.push(read_damaged(&node, when, |disk| disk.flip_bit(&shard, at, bit)));
+    }
+    let sum = |of: fn(&Met) -> u32| all.iter().map(of).sum::<u32>();
+    println!(
+        "{} bad records, {} absent, {} not opened, {} reads stopped",
+        sum(|met| met.bad_record),
+        sum(|met| met.absent),
+        sum(|met| met.not_opened),
+        sum(|met| met.stopped)
+    );
+}
+
+#[test]
+fn a_panic_in_a_checkpoint_stops_the_store() {
+    let mut node = Node::new();
+    let (_directory, store) = node.open().unwrap();
+    // redb's own locks are poisoned by then: dropping it would panic again.
+    let store = ManuallyDrop::new(store);
+    node.put_all_of(&store, 20);
+    node.disk.fail_writes("shard-", 3, PANIC); // redb panics on damage it does not foresee
+    let answer = wait(store.checkpoint());
+    assert!(matches!(answer, Ok(Err(StoreError::Stopped(_)))), "{answer:?}");
+    refuses_everything(&store, &key(0)).unwrap();
+}
+
+#[test]
+fn a_bit_flipped_in_the_log_never_shows_a_wrong_byte() {
+    let first = seed().unwrap_or_else(clock::random_u64);
+    let mut rng = Rng::new(first);
+    for _ in 0..20 {
+        let mut node = Node::new();
+        let (directory, store) = node.open().unwrap();
+        for name in 0..20 {
+            let put = node.put(&store, name, 300);
+            assert!(node.settle(vec![put]));
+        }
+        drop((store, directory));
+        node.disk = node.disk.restart();
+        // In any of the groups but the last, which cannot be told from a torn one.
+        let (key, value) = node.acked.iter().nth(rng.below(20) as usize).unwrap();
+        let logs: Vec<String> = node.disk.list().unwrap();
+        let logs = logs.into_iter().filter(|name| name.starts_with("log-"));
+        let places: Vec<(String, u64)> = logs
+            .flat_map(|name| {
+                let found = find(&node.disk.bytes_of(&name), value);
+                found.into_iter().map(move |at| (name.clone(), at))
+            })
+            .collect();
+        assert_eq!(places.len(), 1, "{key:?} is in the log once");
+        let (name, at) = &places[0];
+        println!("seed {first}: {key:?}");
+        let met = read_damaged(&node, When::AtRest, |disk| disk.flip_bit(name, *at + 5, 3));
+        assert!(met.whole == 19 || met.not_opened == 1, "{met:?}");
+        assert_eq!(met.bad_record + met.absent + met.not_opened, 1, "{met:?}");
+    }
+}

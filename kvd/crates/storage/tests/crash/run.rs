@@ -1,0 +1,435 @@
+//! Random runs: writes, crashes and restarts, each compared with a model.
+
+mod writes;
+
+use crate::answers::{FACTS, scan_all, wait};
+use crate::model::{Copies, Failure, Values, check_values, wrong};
+use crate::node::home;
+use crate::seed;
+use crate::simdisk::{EIO, Rng, SimDisk};
+use bytes::Bytes;
+use kvd_core::id::{Incarnation, KeyspaceId, Uid};
+use kvd_core::key::Key;
+use kvd_core::repair::merkle::{self, Digest, LEAVES, Leaf, Span};
+use kvd_core::version::hlc::{Counter, HybridClock};
+use kvd_core::version::object::Object;
+use kvd_core::version::vector::{Actor, Dot};
+use kvd_runtime::clock;
+use kvd_storage::disk::Disk;
+use kvd_storage::identity::Directory;
+use kvd_storage::{Store, StoreError, StoreOptions, record};
+use std::collections::{BTreeMap, BTreeSet};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::thread;
+use writes::Sent;
+
+/// Crashes that the model test goes through, at least.
+const CRASHES: u64 = 1_000;
+
+/// Crashes of one node after each other, at most.
+const CRASHES_OF_A_RUN: u64 = 6;
+
+/// Runs in which a lie about syncs must be found out.
+const RUNS_TO_CATCH_A_LIE: u64 = 30;
+
+/// Replays of one seed, because threads interleave as they like.
+const REPLAYS: u64 = 50;
+
+/// Another replica, which writes on its own and sends what it has.
+struct Peer {
+    copies: BTreeMap<Key, Object>,
+    clock: HybridClock,
+}
+
+/// A node and what it has answered for.
+struct Run {
+    rng: Rng,
+    /// Where the node's identity is; its data is on `disk`.
+    home: tempfile::TempDir,
+    disk: SimDisk,
+    node: Option<(Directory, Store)>,
+    options: StoreOptions,
+    keys: Vec<Key>,
+    copies: BTreeMap<Key, Copies>,
+    /// What it keeps for [`ABSENT`].
+    hints: BTreeMap<Key, Copies>,
+    facts: BTreeMap<&'static str, Values>,
+    peer: Peer,
+    /// The actors that this life has minted.
+    actors: BTreeMap<Key, Actor>,
+    life: Option<Incarnation>,
+    /// Whether a crash now must end this life. One while a store that stopped cleanly is being
+    /// opened need not.
+    minted_since_stop: bool,
+    dots: BTreeSet<Dot>,
+    counter_acked: Counter,
+    now_ms: u64,
+    requests: u128,
+    crashes: u64,
+    /// How far the log had got, as peers were told.
+    told: u64,
+    /// What happened to the node, for a failure's message.
+    story: Vec<&'static str>,
+}
+
+/// A node that is away.
+const ABSENT: Uid = Uid(77);
+
+impl Run {
+    fn new(seed: u64) -> Self {
+        let mut rng = Rng::new(seed);
+        let disk = SimDisk::new(rng.bits());
+        let key = |i: u64| {
+            // Some keys are in two keyspaces, under one token.
+            let keyspace = if i < 16 { "default" } else { "other" };
+            Key::new(KeyspaceId::of(keyspace), Bytes::from(format!("key-{}", i % 16))).unwrap()
+        };
+        let write_buffer_bytes = *rng.pick(&[8, 16, 32, 64]) * 1024;
+        // Small ones are soon full of gaps, and collected.
+        let segment_bytes = *rng.pick(&[32 << 10, 128 << 10, 16 << 20]);
+        Self {
+            disk,
+            home: home(),
+            node: None,
+            options: StoreOptions {
+                cache_bytes: 1 << 20,
+                write_buffer_bytes,
+                segment_bytes,
+                hint_bytes_max: 64 << 10,
+            },
+            keys: (0..20).map(key).collect(),
+            copies: BTreeMap::new(),
+            hints: BTreeMap::new(),
+            facts: BTreeMap::new(),
+            peer: Peer { copies: BTreeMap::new(), clock: HybridClock::resume(Counter(0)) },
+            actors: BTreeMap::new(),
+            life: None,
+            minted_since_stop: false,
+            dots: BTreeSet::new(),
+            counter_acked: Counter::default(),
+            now_ms: 1_000_000,
+            requests: 0,
+            crashes: 0,
+            told: 0,
+            story: Vec::new(),
+            rng,
+        }
+    }
+
+    /// Lives and crashes.
+    fn go(&mut self, lies: bool) -> Result<(), Failure> {
+        self.open(false)?;
+        self.disk.lie_about_syncs(lies); // from here on, for without its files nothing opens
+        while self.crashes < CRASHES_OF_A_RUN {
+            self.arm();
+            for _ in 0..self.rng.below(25) + 1 {
+                if !self.act()? {
+                    break;
+                }
+            }
+            self.crash();
+            self.open(false)?;
+        }
+        self.node = None;
+        Ok(())
+    }
+
+    /// Lets the disk fail some time from now.
+    fn arm(&mut self) {
+        // Small numbers as often as large ones.
+        let magnitude = self.rng.below(9) + 1;
+        let operations = self.rng.below(1 << magnitude);
+        match self.rng.below(8) {
+            0 => self.disk.fail_syncs("", operations / 2, EIO),
+            1 => self.disk.fail_writes("", operations / 2, EIO),
+            _ => self.disk.crash_after(operations),
+        }
+    }
+
+    fn store(&self) -> &Store {
+        &self.node.as_ref().unwrap().1
+    }
+
+    /// Power lost, or the process killed. A disk that met a fault is a good one from here on.
+    fn crash(&mut self) {
+        let killed = self.rng.one_in(4);
+        self.disk = match killed {
+            true => self.disk.restart(),
+            false => self.disk.power_loss(&mut self.rng),
+        };
+        if let Some((_, store)) = &self.node {
+            self.told = self.told.max(store.log_position());
+        }
+        self.story.push(if killed { "killed" } else { "lost power" });
+        self.node = None;
+        self.crashes += 1;
+    }
+
+    /// Opens the store, through further crashes, and compares it with the model.
+    fn open(&mut self, stopped_cleanly: bool) -> Result<(), Failure> {
+        let mut stopped_cleanly = stopped_cleanly;
+        loop {
+            // The first start is hurt more often than others: there is only one in a run.
+            if self.rng.one_in(if self.life.is_none() { 2 } else { 6 }) {
+                self.arm();
+            }
+            let mut directory = match Directory::open(self.home.path()) {
+                Ok(directory) => directory,
+                Err(error) => return wrong(format!("the directory does not open: {error}")),
+            };
+            let opened = Store::open(&mut directory, Arc::new(self.disk.clone()), &self.options);
+            self.disk.hurt_no_more();
+            match opened {
+                Ok(store) if !self.disk.is_hurt() => {
+                    self.story.push("opened");
+                    self.begin_life(&mut directory, &store, stopped_cleanly)?;
+                    self.node = Some((directory, store));
+                    return self.compare();
+                }
+                Err(error) if !self.disk.is_hurt() => {
+                    return wrong(format!("the store does not open: {error}"));
+                }
+                _ => {
+                    drop((opened, directory));
+                    stopped_cleanly = false;
+                    self.crash();
+                }
+            }
+        }
+    }
+
+    fn begin_life(
+        &mut self,
+        directory: &mut Directory,
+        store: &Store,
+        clean: bool,
+    ) -> Result<(), Failure> {
+        if directory.has_lost_data() {
+            return Err(Failure::Lost("a crash was taken for a loss of data".into()));
+        }
+        // As when every other member confirms that it saw no later start.
+        directory.resume().into_iter().for_each(|incarnation| store.live_as(incarnation));
+        let life = Some(directory.incarnation());
+        let recovered = directory.start().recovered;
+        if recovered < self.told {
+            return wrong(format!("the log begins at {recovered}, peers were told {}", self.told));
+        }
+        if clean && life != self.life {
+            return wrong("a clean stop ended the incarnation");
+        }
+        if !clean && self.minted_since_stop && life == self.life {
+            return wrong("the incarnation outlived a crash");
+        }
+        if life != self.life {
+            self.actors.clear();
+            self.minted_since_stop = false;
+        }
+        self.life = life;
+        Ok(())
+    }
+
+    /// Compares everything with the model.
+    fn compare(&mut self) -> Result<(), Failure> {
+        let (_, store) = self.node.as_ref().unwrap();
+        let mut present: BTreeMap<Key, Object> = BTreeMap::new();
+        for key in &self.keys {
+            let found = match store.read(key) {
+                Ok(found) => found,
+                Err(error) => return wrong(format!("{key:?} cannot be read: {error}")),
+            };
+            if let Some(object) = &found {
+                check_values(key, object)?;
+                present.insert(key.clone(), object.clone());
+            }
+            let copies = self.copies.entry(key.clone()).or_default();
+            copies.resolve(found).map_err(|failure| match failure {
+                Failure::Lost(what) => Failure::Lost(format!("{key:?}: {what}")),
+                Failure::Wrong(what) => Failure::Wrong(format!("{key:?}: {what}")),
+            })?;
+        }
+        let mut kept = 0;
+        for (key, hints) in &mut self.hints {
+            let found = store.hint(ABSENT, key).map_err(|e| Failure::Wrong(e.to_string()))?;
+            kept += u64::from(found.is_some());
+            hints.resolve(found).map_err(|failure| match failure {
+                Failure::Lost(what) => Failure::Lost(format!("hint of {key:?}: {what}")),
+                Failure::Wrong(what) => Failure::Wrong(format!("hint of {key:?}: {what}")),
+            })?;
+        }
+        let counted = store.hint_totals().get(&ABSENT).map_or(0, |totals| totals.keys);
+        if counted != kept {
+            return wrong(format!("{kept} hints are kept, {counted} are counted"));
+        }
+        for name in FACTS {
+            let found = store.fact(name).map_err(|error| Failure::Wrong(error.to_string()))?;
+            self.facts.entry(name).or_default().resolve(found)?;
+        }
+        if let Some(left) = self.disk.list().unwrap().iter().find(|name| name.ends_with(".new")) {
+            return wrong(format!("{left} is left of a compaction"));
+        }
+        let limit = self.rng.below(9) as usize + 1;
+        let scanned = scan_all(store, limit)?;
+        if scanned != present {
+            let names = |copies: &BTreeMap<Key, Object>| format!("{:?}", copies.keys());
+            let (scanned, present) = (names(&scanned), names(&present));
+            return wrong(format!("a scan shows {scanned}, reads show {present}"));
+        }
+        if self.rng.one_in(2) {
+            return Ok(()); // and what was read back may meet the next crash before it is in the database
+        }
+        wait(store.checkpoint())?.map_err(|error| Failure::Wrong(error.to_string()))?;
+        check_derived(store, &present)?;
+        match store.facts().keys {
+            keys if keys == present.len() as u64 => Ok(()),
+            keys => wrong(format!("{keys} keys are counted, {} are there", present.len())),
+        }
+    }
+
+    /// Does something. False once the store has stopped.
+    fn act(&mut self) -> Result<bool, Failure> {
+        match self.rng.below(24) {
+            0 => return self.close_and_open(),
+            3 | 4 => {
+                // It goes on beside what follows, checkpoints among it.
+                self.store().compact();
+                for _ in 0..self.rng.below(12) {
+                    let mut sent: Vec<Sent> = (0..4).map(|_| self.send()).collect();
+                    sent.push(Sent::Checkpoint(self.store().checkpoint()));
+                    if !self.settle(sent)? {
+                        return Ok(false);
+                    }
+                }
+            }
+            1 => self.hear_peer(),
+            2 => {
+                let checkpoint = self.store().checkpoint();
+                return self.settle(vec![Sent::Checkpoint(checkpoint)]);
+            }
+            // Nobody waits for this one: what it brings in may stay in a run.
+            5..=8 => drop(self.store().checkpoint()),
+            _ => {}
+        }
+        let together = if self.rng.one_in(2) { 1 } else { self.rng.below(12) + 2 };
+        let sent = (0..together).map(|_| self.send()).collect();
+        self.settle(sent)
+    }
+
+    fn close_and_open(&mut self) -> Result<bool, Failure> {
+        let (mut directory, store) = self.node.take().unwrap();
+        let Some(mark) = store.close() else {
+            return match self.disk.is_hurt() {
+                true => Ok(false),
+                false => wrong(format!("no clean stop: {:?}", *store.stopped().borrow())),
+            };
+        };
+        directory.stopped_cleanly(mark).unwrap();
+        drop((store, directory));
+        self.minted_since_stop = false;
+        self.story.push("stopped cleanly");
+        self.disk.hurt_no_more();
+        // After a clean stop there is nothing left that a power loss could take.
+        if self.rng.one_in(2) {
+            self.disk = self.disk.power_loss(&mut self.rng);
+            self.story.push("lost power");
+        }
+        self.open(true)?;
+        self.arm();
+        Ok(true)
+    }
+}
+
+/// What is derived from the records, the tree and the list of tombstones, is as they are.
+fn check_derived(store: &Store, present: &BTreeMap<Key, Object>) -> Result<(), Failure> {
+    let failed = |error: StoreError| Failure::Wrong(error.to_string());
+    let whole = [Span { first: 0, leaves: LEAVES }];
+    let mut trees: BTreeMap<KeyspaceId, BTreeMap<u32, Leaf>> = BTreeMap::new();
+    for (key, object) in present {
+        let leaves = trees.entry(key.keyspace()).or_default();
+        let leaf = leaves.entry(Span::leaf_of(key.token()).first).or_default();
+        leaf.add(Digest::of(&record::stored_key(key), object));
+    }
+    for (keyspace, leaves) in trees {
+        if store.sums(keyspace, &whole).map_err(failed)? != merkle::sums(&whole, leaves) {
+            return wrong("the tree is not that of the records");
+        }
+    }
+    let listed: BTreeSet<Key> = store.tombstones(None, 1000).map_err(failed)?.into_iter().collect();
+    let deleted = |object: &Object| object.siblings().values().all(|it| it.value.is_none());
+    let deleted: BTreeSet<Key> =
+        present.iter().filter(|(_, object)| deleted(object)).map(|(key, _)| key.clone()).collect();
+    if listed != deleted {
+        return wrong(format!("{listed:?} are listed as tombstones, {deleted:?} are"));
+    }
+    Ok(())
+}
+
+/// One run; a panic is a failure too.
+fn run(seed: u64, lies: bool) -> Result<u64, Failure> {
+    let run = || {
+        let mut run = Run::new(seed);
+        let story = |failure, run: &Run| match failure {
+            Failure::Lost(what) => {
+                Failure::Lost(format!("{what}\nafter: {}", run.story.join(", ")))
+            }
+            Failure::Wrong(what) => {
+                Failure::Wrong(format!("{what}\nafter: {}", run.story.join(", ")))
+            }
+        };
+        match run.go(lies) {
+            Ok(()) => Ok(run.crashes),
+            Err(failure) => Err(story(failure, &run)),
+        }
+    };
+    catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|_| wrong("a panic"))
+}
+
+#[test]
+fn whatever_was_acknowledged_survives_every_crash() {
+    let first = seed().unwrap_or_else(clock::random_u64);
+    let (next, crashes) = (AtomicU64::new(0), AtomicU64::new(0));
+    let work = || {
+        loop {
+            let index = next.fetch_add(1, Ordering::Relaxed);
+            let enough = match seed() {
+                Some(_) => index >= REPLAYS,
+                None => crashes.load(Ordering::Relaxed) >= CRASHES,
+            };
+            if enough {
+                return;
+            }
+            let seed = if seed().is_some() { first } else { first.wrapping_add(index) };
+            match run(seed, false) {
+                Ok(more) => crashes.fetch_add(more, Ordering::Relaxed),
+                Err(why) => panic!(
+                    "seed {seed}: {why}\nreplay it: KVD_SEED={seed} cargo test -p kvd --test crash whatever"
+                ),
+            };
+        }
+    };
+    let threads = thread::available_parallelism().map_or(2, usize::from);
+    thread::scope(|scope| {
+        let started: Vec<_> = (0..threads).map(|_| scope.spawn(work)).collect();
+        for thread in started {
+            if let Err(panic) = thread.join() {
+                std::panic::resume_unwind(panic);
+            }
+        }
+    });
+    println!("{} crashes, first seed {first}", crashes.into_inner());
+}
+
+#[test]
+fn a_disk_that_lies_about_syncs_is_found_out() {
+    let first = seed().unwrap_or_else(clock::random_u64);
+    let mut outcomes = Vec::new();
+    for seed in (0..RUNS_TO_CATCH_A_LIE).map(|index| first.wrapping_add(index)) {
+        match run(seed, true) {
+            Err(Failure::Lost(_)) => return,
+            Err(other) => outcomes.push(other.to_string()),
+            Ok(_) => outcomes.push("nothing noticed".to_owned()),
+        }
+    }
+    panic!("{RUNS_TO_CATCH_A_LIE} runs from seed {first} on lost nothing: {outcomes:#?}");
+}

@@ -1,0 +1,130 @@
+//! The simulated disk itself.
+
+use crate::simdisk::{EIO, ENOSPC, Rng, SimDisk};
+use kvd_storage::disk::Disk;
+use std::collections::BTreeSet;
+
+/// Writes `data` at the start of a file.
+fn write(disk: &SimDisk, name: &str, data: &[u8]) {
+    disk.open(name).unwrap().write_at(0, data).unwrap();
+}
+
+fn sync(disk: &SimDisk, name: &str) {
+    disk.open(name).unwrap().sync().unwrap();
+    disk.sync_names().unwrap();
+}
+
+/// What is left in `name` after each of many power losses; `None`: the file is gone.
+fn left_after_power_loss(name: &str, prepare: impl Fn(&SimDisk)) -> BTreeSet<Option<Vec<u8>>> {
+    let lose = |seed| {
+        let disk = SimDisk::new(seed);
+        prepare(&disk);
+        let left = disk.power_loss(&mut Rng::new(seed));
+        assert!(disk.list().is_err(), "the old handle is dead");
+        let there = left.list().unwrap().contains(&name.to_owned());
+        there.then(|| left.bytes_of(name))
+    };
+    (0..300).map(lose).collect()
+}
+
+#[test]
+fn what_is_synced_survives_and_what_is_not_may_be_lost_sector_by_sector() {
+    let (old, new) = (vec![1; 1024], vec![2; 1024]);
+    let left = left_after_power_loss("f", |disk| {
+        write(disk, "f", &old);
+        sync(disk, "f");
+        write(disk, "f", &new);
+    });
+    let sectors = |first: u8, second: u8| Some([[first; 512], [second; 512]].concat());
+    let all = [sectors(1, 1), sectors(1, 2), sectors(2, 1), sectors(2, 2)];
+    assert_eq!(left, BTreeSet::from(all), "no sector is mixed, each may be either");
+    let left = left_after_power_loss("f", |disk| {
+        write(disk, "f", &new);
+        sync(disk, "f");
+    });
+    assert_eq!(left, BTreeSet::from([Some(new)]));
+}
+
+#[test]
+fn growth_that_is_not_synced_may_be_lost_and_shows_zeros_at_worst() {
+    let left = left_after_power_loss("f", |disk| {
+        write(disk, "f", &[1; 512]);
+        sync(disk, "f");
+        disk.open("f").unwrap().write_at(512, &[2; 512]).unwrap();
+    });
+    let short = Some(vec![1; 512]);
+    let grown = |second: u8| Some([[1; 512], [second; 512]].concat());
+    assert_eq!(left, BTreeSet::from([short, grown(0), grown(2)]));
+}
+
+#[test]
+fn a_name_that_is_not_synced_may_be_lost() {
+    let left = |synced: bool| {
+        left_after_power_loss("new", |disk| {
+            write(disk, "old", b"x");
+            sync(disk, "old");
+            disk.rename("old", "new").unwrap();
+            if synced {
+                disk.sync_names().unwrap();
+            }
+        })
+    };
+    let there = Some(b"x".to_vec());
+    assert_eq!(left(true), BTreeSet::from([there.clone()]));
+    assert_eq!(left(false), BTreeSet::from([None, there]));
+}
+
+#[test]
+fn a_lying_or_failing_sync_loses_and_a_killed_process_does_not() {
+    let lost = |prepare: fn(&SimDisk)| {
+        let left = left_after_power_loss("f", |disk| {
+            write(disk, "f", &[0; 512]);
+            sync(disk, "f");
+            prepare(disk);
+        });
+        left.contains(&Some(vec![0; 512]))
+    };
+    assert!(lost(|disk| {
+        disk.lie_about_syncs(true);
+        write(disk, "f", &[1; 512]);
+        sync(disk, "f");
+    }));
+    // A sync that failed once and then succeeds has not brought back what the first one dropped.
+    assert!(lost(|disk| {
+        write(disk, "f", &[1; 512]);
+        disk.fail_syncs("f", 0, EIO);
+        let error = disk.open("f").unwrap().sync().unwrap_err();
+        assert_eq!(error.raw_os_error(), Some(EIO));
+        disk.hurt_no_more();
+        sync(disk, "f");
+    }));
+    let disk = SimDisk::new(1);
+    write(&disk, "f", b"cached");
+    let disk = disk.restart();
+    assert_eq!(disk.bytes_of("f"), b"cached");
+}
+
+#[test]
+fn a_write_is_torn_between_sectors_when_the_power_fails_in_it() {
+    let left = left_after_power_loss("f", |disk| {
+        write(disk, "f", &[1; 1536]);
+        sync(disk, "f");
+        disk.crash_after(0);
+        assert!(disk.open("f").unwrap().write_at(0, &[2; 1536]).is_err());
+    });
+    let first_written = left.iter().flatten().filter(|bytes| bytes[0] == 2).count();
+    assert!(left.len() >= 4 && first_written > 0, "{}", left.len());
+    assert!(left.iter().flatten().all(|bytes| bytes.len() == 1536));
+}
+
+#[test]
+fn a_full_disk_takes_what_fits() {
+    let disk = SimDisk::new(1);
+    write(&disk, "f", &[1; 8192]);
+    disk.capacity(12 * 1024);
+    let file = disk.open("f").unwrap();
+    file.write_at(0, &[2; 8192]).unwrap(); // its room is its own
+    let error = file.write_at(8192, &[3; 8192]).unwrap_err();
+    assert_eq!(error.raw_os_error(), Some(ENOSPC));
+    assert_eq!(disk.used_bytes(), 12 * 1024);
+}

@@ -1,0 +1,303 @@
+//! The daemon as its operator meets it: bad input ends in one clear error and the right exit code.
+
+use clap::CommandFactory;
+use kvd::config::Cli;
+use proto::client::Client;
+use proto::v1::{ClusterView, GetClusterRequest};
+use rustix::fs::{CWD, FileType, Mode, OFlags, fcntl_getfl, fcntl_setfl, mknodat};
+use rustix::process::{Pid, Signal, kill_process};
+use std::fs::{self, File};
+use std::io::{Read, Write};
+use std::net::TcpListener;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+use std::process::{Child, Command, Output, Stdio};
+use std::time::{Duration, Instant};
+use tempfile::TempDir;
+
+fn kvd(args: &[&str]) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_kvd"));
+    command.env_clear().args(args).stdin(Stdio::null());
+    command
+}
+
+fn fails(args: &[&str], code: i32, expected: &[&str]) {
+    let Output { status, stdout, stderr } = kvd(args).output().expect("kvd starts");
+    let stderr = String::from_utf8_lossy(&stderr);
+    assert_eq!(status.code(), Some(code), "{args:?}: {stderr}");
+    assert!(stdout.is_empty());
+    for part in expected {
+        assert!(stderr.contains(part), "{args:?}: {part:?} is not in: {stderr}");
+    }
+    assert!(!stderr.contains("panicked"), "{stderr}");
+}
+
+#[test]
+fn a_configuration_is_looked_at_without_starting_a_node() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("kvd.toml");
+    fs::write(&file, "cache_mib = 7\n").unwrap();
+    let of = |what: &str| ["config", what, "--config", file.to_str().unwrap()].map(str::to_owned);
+    let run = |what: &str| kvd(&[]).args(of(what)).env("KVD_GC_AFTER", "1d").output().unwrap();
+    assert!(run("check").status.success());
+    let shown = String::from_utf8(run("show").stdout).unwrap();
+    let has = |key: &str, origin: &str| {
+        shown.lines().any(|line| line.starts_with(key) && line.ends_with(&format!("# {origin}")))
+    };
+    assert!(has("cache_mib = 7 ", file.to_str().unwrap()), "{shown}");
+    assert!(has("gc_after = \"1d\" ", "KVD_GC_AFTER"), "{shown}");
+    assert!(has("listen = \"127.0.0.1:7400\" ", "default"), "{shown}");
+    fs::write(&file, "cache_mib = 0\n").unwrap();
+    fails(&["config", "check", "--config", file.to_str().unwrap()], 2, &["line 1", "cache_mib"]);
+    fails(&["config", "check", "--tls-ca", "a", "--tls-cert", "b", "--tls-key", "c"], 1, &["c"]);
+}
+
+#[test]
+fn systemd_is_told_when_a_node_is_ready_and_when_it_stops() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("notify");
+    let systemd = std::os::unix::net::UnixDatagram::bind(&path).unwrap();
+    systemd.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+    let (_port, address) = free_port();
+    let data = dir.path().join("data");
+    let mut node = kvd(&["--listen", &address, "--data-dir", data.to_str().unwrap()]);
+    let mut node = node.env("NOTIFY_SOCKET", &path).stderr(Stdio::null()).spawn().unwrap();
+    let told = || {
+        let mut told = [0; 64];
+        let length = systemd.recv(&mut told).unwrap();
+        String::from_utf8_lossy(&told[..length]).into_owned()
+    };
+    assert_eq!(told(), "READY=1");
+    assert!(std::net::TcpStream::connect(&address).is_ok());
+    kill_process(Pid::from_child(&node), Signal::TERM).unwrap();
+    assert_eq!(told(), "STOPPING=1");
+    assert!(node.wait().unwrap().success());
+}
+
+/// A port nobody listens on. Held until the test ends, on another address of loopback.
+fn free_port() -> (TcpListener, String) {
+    let held = TcpListener::bind("127.0.0.2:0").unwrap();
+    let port = held.local_addr().unwrap().port();
+    (held, format!("127.0.0.1:{port}"))
+}
+
+#[test]
+fn a_bad_flag_is_a_usage_error() {
+    fails(&["--bogus"], 2, &["--bogus"]);
+    fails(&["--listen", "nowhere"], 2, &["nowhere", "IP:PORT"]);
+    fails(&["--cache-mib", "0"], 2, &["--cache-mib"]);
+    fails(&["dev", "--nodes", "0"], 2, &["--nodes"]);
+    fails(&["--log", "kvd=loudly"], 2, &["log filter"]);
+}
+
+#[test]
+fn a_bad_config_names_file_line_and_key() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("kvd.toml");
+    fs::write(&file, "data_dir = \"x\"\nlissten = \"127.0.0.1:1\"\n").unwrap();
+    fails(&["--config", file.to_str().unwrap()], 2, &["kvd.toml", "line 2", "lissten"]);
+    fails(&["--config", "/nowhere/kvd.toml"], 2, &["/nowhere/kvd.toml", "cannot be read"]);
+}
+
+#[test]
+fn a_taken_port_is_named_and_nothing_is_made() {
+    let dir = tempfile::tempdir().unwrap();
+    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = taken.local_addr().unwrap().to_string();
+    let data = dir.path().join("data");
+    let args = ["--listen", &address, "--data-dir", data.to_str().unwrap()];
+    fails(&args, 1, &["cannot listen on", &address, "--listen"]);
+    assert!(!data.exists());
+}
+
+#[test]
+fn a_foreign_data_directory_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("photo.jpg"), "holiday").unwrap();
+    let (_held, address) = free_port();
+    let args = ["--listen", &address, "--data-dir", dir.path().to_str().unwrap()];
+    fails(&args, 1, &["is not a kvd data directory", "photo.jpg"]);
+    assert_eq!(fs::read_to_string(dir.path().join("photo.jpg")).unwrap(), "holiday");
+}
+
+#[test]
+fn a_locked_data_directory_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let lock = fs::File::create(dir.path().join("LOCK")).unwrap();
+    lock.lock().unwrap();
+    let (_held, address) = free_port();
+    let args = ["--listen", &address, "--data-dir", dir.path().to_str().unwrap()];
+    fails(&args, 1, &["is locked", "another kvd"]);
+}
+
+#[test]
+fn a_directory_that_lost_its_database_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let facts = "format = 1\nuid = \"0000000000000000000000000000000a\"\n\
+                 incarnation = \"0000000000000000000000000000000b\"\nstarts = 4\nborn = true\n";
+    fs::write(dir.path().join("identity.toml"), facts).unwrap();
+    fs::create_dir(dir.path().join("store")).unwrap();
+    fs::write(dir.path().join("store/shard-1.redb"), "").unwrap();
+    let (_held, address) = free_port();
+    let args = ["--listen", &address, "--data-dir", dir.path().to_str().unwrap()];
+    fails(&args, 1, &["has lost store/shard-0.redb"]);
+}
+
+#[test]
+fn variables_that_are_set_to_nothing_count_as_absent() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("photo.jpg"), "holiday").unwrap();
+    let command = Cli::command();
+    let variables: Vec<_> = command.get_arguments().filter_map(|arg| arg.get_env()).collect();
+    assert!(variables.len() > 20);
+    let (_held, address) = free_port();
+    let mut kvd = kvd(&["--listen", &address, "--data-dir", dir.path().to_str().unwrap()]);
+    let refused = kvd.envs(variables.into_iter().map(|name| (name, ""))).output().unwrap();
+    let said = String::from_utf8_lossy(&refused.stderr);
+    assert!(said.contains("is not a kvd data directory"), "it gets as far as that: {said}");
+}
+
+// === a log that cannot be written ===
+
+/// A `kvd` with a log of the test's choice.
+struct Running {
+    child: Child,
+    address: String,
+    runtime: tokio::runtime::Runtime,
+    _held: (TcpListener, TempDir),
+}
+
+impl Running {
+    fn start(log: impl Into<Stdio>, args: impl FnOnce(&Path, &str) -> Vec<String>) -> Self {
+        let (dir, (held, address)) = (tempfile::tempdir().unwrap(), free_port());
+        let args = args(&dir.path().join("data"), &address);
+        let child = Command::new(env!("CARGO_BIN_EXE_kvd"))
+            .env_clear()
+            .env("KVD_LOG", "") // no reason to be silent
+            .env("KVD_CACHE_MIB", "16")
+            .args(args)
+            .stdin(Stdio::null())
+            .stderr(log)
+            .spawn()
+            .unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        Self { child, address, runtime, _held: (held, dir) }
+    }
+
+    fn node(log: impl Into<Stdio>) -> Self {
+        Self::start(log, |data, address| {
+            ["--listen", address, "--data-dir", data.to_str().unwrap()].map(str::to_owned).into()
+        })
+    }
+
+    /// What the node says of its cluster, once it is as wanted.
+    fn view(&self, what: &str, is_it: impl Fn(&ClusterView) -> bool) -> ClusterView {
+        let endpoint = [self.address.clone()];
+        eventually(what, || {
+            let view = self.runtime.block_on(async {
+                let client = Client::connect(&endpoint, Duration::from_secs(1)).await.ok()?;
+                let ask = GetClusterRequest::default();
+                let asked = async { client.admin().get_cluster(ask).await.ok() };
+                tokio::time::timeout(Duration::from_secs(1), asked).await.ok()?
+            });
+            view.map(tonic::Response::into_inner).filter(|view| is_it(view))
+        })
+    }
+
+    fn signal(&self, signal: Signal) {
+        kill_process(Pid::from_child(&self.child), signal).unwrap();
+    }
+
+    /// The exit code a signal leads to.
+    fn stop(&mut self, signal: Signal) -> Option<i32> {
+        self.signal(signal);
+        eventually("it to end", || self.child.try_wait().unwrap()).code()
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let _ = self.child.kill(); // it may have ended
+        let _ = self.child.wait();
+    }
+}
+
+fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
+    let until = Instant::now() + Duration::from_secs(60);
+    loop {
+        if let Some(found) = look() {
+            return found;
+        }
+        assert!(Instant::now() < until, "waited in vain for {what}");
+        std::thread::sleep(Duration::from_millis(10));
+    }
+}
+
+/// A pipe by a name, and who reads it without waiting.
+fn reader_of(path: &Path) -> File {
+    let flags = OFlags::NONBLOCK.bits() as i32;
+    File::options().read(true).custom_flags(flags).open(path).unwrap()
+}
+
+/// The writing end of a pipe that takes nothing more.
+fn full_pipe(path: &Path) -> File {
+    let mut writer = File::options().write(true).open(path).unwrap();
+    let flags = fcntl_getfl(&writer).unwrap();
+    fcntl_setfl(&writer, flags | OFlags::NONBLOCK).unwrap();
+    while writer.write(&[b'.'; 4096]).is_ok() {}
+    fcntl_setfl(&writer, flags).unwrap();
+    writer
+}
+
+/// Reads until this was said.
+fn hears(reader: &mut File, what: &str) {
+    let mut heard = Vec::new();
+    eventually(what, || {
+        let _ = reader.read_to_end(&mut heard); // there may be nothing now
+        String::from_utf8_lossy(&heard).contains(what).then_some(())
+    });
+}
+
+#[test]
+fn a_node_lives_whatever_becomes_of_its_log() {
+    let full = File::options().write(true).open("/dev/full").unwrap();
+    let mut node = Running::node(full);
+    node.view("a node with a log on a full disk", |view| {
+        view.events.iter().any(|event| event.text.contains("lines of the log are lost: No space"))
+    });
+    assert_eq!(node.stop(Signal::TERM), Some(0));
+
+    let dir = tempfile::tempdir().unwrap();
+    let pipe = dir.path().join("log");
+    mknodat(CWD, &pipe, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0).unwrap();
+    let mut reader = reader_of(&pipe);
+    let mut node = Running::node(full_pipe(&pipe));
+    node.view("a node with a log that nobody reads", |_| true);
+    hears(&mut reader, "listens");
+    // Who reads it goes, and comes back.
+    drop(reader);
+    node.signal(Signal::HUP);
+    node.view("a node with a log that nobody will read", |view| {
+        view.events
+            .iter()
+            .any(|event| event.text.contains("lines of the log are lost: Broken pipe"))
+    });
+    hears(&mut reader_of(&pipe), "lines are missing here: Broken pipe");
+    assert_eq!(node.stop(Signal::TERM), Some(0));
+}
+
+#[test]
+fn a_dev_cluster_stops_on_ctrl_c_though_nobody_reads_what_it_says() {
+    let dir = tempfile::tempdir().unwrap();
+    let pipe = dir.path().join("log");
+    mknodat(CWD, &pipe, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0).unwrap();
+    let _reader = reader_of(&pipe);
+    let mut dev = Running::start(full_pipe(&pipe), |data, address| {
+        let port = address.rsplit_once(':').unwrap().1;
+        ["dev", "--nodes", "1", "--base-port", port, "--dir", data.to_str().unwrap()]
+            .map(str::to_owned)
+            .into()
+    });
+    dev.view("the cluster to be made", |view| !view.id.is_empty());
+    assert_eq!(dev.stop(Signal::INT), Some(0));
+}

@@ -1,0 +1,357 @@
+//! Samples of every version of every format that outlives a process or leaves it: today's code
+//! reads each to what it was made from, and writes the same bytes. A sample is never changed; a
+//! change that breaks one needs a new version, with a sample of its own. Two formats are private to
+//! their files, whose own tests hold their samples to the same: `kvd/src/storage/wal.rs` and
+//! `kvd/src/storage/identity.rs`.
+
+use bytes::Bytes;
+use kvd_coordinator::value;
+use kvd_core::id::{ClusterId, Incarnation, KeyspaceId, RequestId, Uid};
+use kvd_core::key::Key;
+use kvd_core::paxos::{Ballot, Register, change};
+use kvd_core::placement::layout::{Change, Conflicts, Keyspace, Layout, Member, Mode};
+use kvd_core::value::{Codec, Value};
+use kvd_core::version::context::Sealer;
+use kvd_core::version::hlc::{Counter, HybridClock};
+use kvd_core::version::object::{
+    Action, Additions, Intent, Mine, Minter, Object, Rank, Record, Scope, Seen,
+};
+use kvd_core::version::vector::{Actor, Clock, Dot};
+use kvd_storage::record;
+use std::path::Path;
+
+/// The sample called `name`, which `written` has to be the same as.
+fn sample(name: &str, written: &[u8]) -> Bytes {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/formats").join(name);
+    let sample = std::fs::read(path).unwrap();
+    assert_eq!(written.escape_ascii().to_string(), sample.escape_ascii().to_string(), "{name}");
+    sample.into()
+}
+
+fn key() -> Key {
+    Key::new(KeyspaceId::of("default"), Bytes::from_static(b"k")).unwrap()
+}
+
+fn dot(actor: u64, ms: u64) -> Dot {
+    Dot { actor: Actor(actor), counter: Counter::at_ms(ms) }
+}
+
+fn record(value: Option<Value>, request: u128, checksum: u32) -> Record {
+    Record { value, request: RequestId(request), checksum, rank: None, ends_ms: None }
+}
+
+fn plain() -> Option<Value> {
+    Some(Value::Plain("value".into()))
+}
+
+/// A clock that has seen all of actor 5 up to 9 ms, and of actor 6 one write.
+fn clock() -> Clock {
+    let mut clock = Clock::of_dots([dot(6, 20)]);
+    clock.advance(dot(5, 9));
+    clock
+}
+
+#[test]
+fn object_version_1() {
+    let siblings = [(dot(5, 9), record(plain(), 3, 0x1234_5678)), (dot(6, 20), record(None, 4, 7))];
+    let object = Object::from_parts(clock(), siblings);
+    assert_eq!(Object::decode(sample("object-v1.bin", &object.encode())), Ok(object));
+}
+
+/// A hundred times `a`: an LZ4 block made by hand, a Zstandard frame made by release 1.5.4. What
+/// compresses today may make other bytes of them; it has to restore these.
+fn compressed(codec: Codec) -> Option<Value> {
+    let bytes: &[u8] = match codec {
+        Codec::Lz4 => b"\x1fa\x01\x00\x4b\x50aaaaa",
+        Codec::Zstd => b"\x28\xb5\x2f\xfd\x20\x64\x45\x00\x00\x10aa\x01\x00\x3f\x01\x2c",
+    };
+    Some(Value::Compressed { codec, bytes: Bytes::from_static(bytes), length: 100 })
+}
+
+#[test]
+fn object_version_2() {
+    let sibling = |actor, value| (dot(actor, 9), record(value, actor.into(), 7));
+    let siblings = [
+        sibling(1, compressed(Codec::Lz4)),
+        sibling(2, compressed(Codec::Zstd)),
+        sibling(3, None),
+        sibling(4, plain()),
+    ];
+    let clock = Clock::of_dots(siblings.iter().map(|(dot, _)| *dot));
+    let object = Object::from_parts(clock, siblings);
+    let read = Object::decode(sample("object-v2.bin", &object.encode()));
+    assert_eq!(read, Ok(object));
+    for (_, record) in read.unwrap().live(0) {
+        let shown = value::restore(record.value.as_ref().unwrap()).unwrap();
+        assert!(shown == [b'a'; 100][..] || shown == "value", "{shown:?}");
+    }
+}
+
+/// Where the newest write wins.
+#[test]
+fn object_version_3() {
+    let terms = (Some(Rank(11 << 16)), Some(1_800_000));
+    let newest = Record { rank: terms.0, ends_ms: terms.1, ..record(compressed(Codec::Lz4), 3, 7) };
+    let object = Object::from_parts(Clock::of_dots([dot(5, 9)]), [(dot(5, 9), newest)]);
+    assert_eq!(Object::decode(sample("object-v3.bin", &object.encode())), Ok(object));
+}
+
+/// A register whose history records one add, decided by a retry.
+#[test]
+fn object_version_4() {
+    let (attempt, what) = (change::Attempt::Retry, change::What::More { by: 7, ends_ms: None });
+    let condition = change::Condition::None;
+    let add = change::Change { request: RequestId(3), attempt, condition, what };
+    let ballot = Ballot { time: 9, tag: 5 };
+    let proposer = change::Proposer { ballot, keeps_history: true, ..Default::default() };
+    let added = add.apply_after(&proposer, &Register::default(), |_| 1);
+    let stored = Object::decode(sample("object-v4.bin", &added.register.object().encode()));
+    let retried = add.apply_after(&proposer, &Register::of(stored.unwrap()), |_| 1);
+    assert_eq!((retried.done, retried.effect), (added.done, change::Effect::None));
+}
+
+/// A register whose history names the add that started its TTL.
+#[test]
+fn object_version_4_with_a_ttl_origin() {
+    let add = |there: &Register, time: u64| {
+        let what = change::What::More { by: 7, ends_ms: Some(change::end_after(500)) };
+        let (attempt, condition) = (change::Attempt::First, change::Condition::None);
+        let add = change::Change { request: RequestId(time.into()), attempt, condition, what };
+        let proposer = change::Proposer {
+            ballot: Ballot { time: Counter::at_ms(time).0, tag: 5 },
+            keeps_history: true,
+            keeps_ttl_origin: true,
+            ..Default::default()
+        };
+        add.apply_after(&proposer, there, |_| 1).register
+    };
+    let written = add(&add(&Register::default(), 9), 11).object().encode();
+    let stored = Register::of(Object::decode(sample("object-v4-ttl.bin", &written)).unwrap());
+    assert_eq!(stored.lease().map(|it| (it.origin, it.expires_at_ms())), Some((dot(5, 9), 509)));
+}
+
+#[test]
+fn record_format_1() {
+    let place = record::stored_key(&key());
+    let mut clock = Clock::new();
+    clock.advance(dot(5, 9));
+    let mine = Mine { incarnation: Incarnation(8), actor: Actor(5) };
+    let object = Object::from_parts(clock, [(dot(5, 9), record(plain(), 3, 1))]);
+    let object = object.with_mine(Some(mine));
+    let sample = sample("record-v1.bin", &record::encode(&place, &object));
+    assert_eq!(record::decode(&place, sample), Ok(object));
+}
+
+/// A partial copy: see `kvd/src/dynamo/heal.rs`.
+#[test]
+fn record_format_2() {
+    let place = record::stored_key(&key());
+    let clock = Clock::of_dots([dot(5, 9)]);
+    let object = Object::from_parts(clock, [(dot(5, 9), record(plain(), 3, 1))]);
+    let object = object.with_partial(true);
+    let sample = sample("record-v2.bin", &record::encode(&place, &object));
+    assert_eq!(record::decode(&place, sample), Ok(object));
+}
+
+/// What the database has of a record that lies in the log.
+#[test]
+fn record_format_3() {
+    let place = record::stored_key(&key());
+    let mut clock = Clock::new();
+    clock.advance(dot(5, 9));
+    let mine = Mine { incarnation: Incarnation(8), actor: Actor(5) };
+    let value = Some(Value::Plain(vec![7; 300].into()));
+    let object = Object::from_parts(clock, [(dot(5, 9), record(value, 3, 1))]);
+    let whole = Bytes::from(record::encode(&place, &object.with_mine(Some(mine))));
+    let sample = sample("record-v3.bin", &record::stored(&place, &whole, (2, 4096)));
+    let lies = record::Place { segment: 2, offset: 4096, length: whole.len() as u32 };
+    assert_eq!(record::placed(&place, &sample).map(|it| it.place), Some(lies));
+    assert_eq!(record::derive(&place, &sample), record::derive(&place, &whole));
+}
+
+/// A counter that has adopted a value and been touched, partly reset and marked for retirement.
+fn counter() -> Object {
+    let (mut clock, mut additions) = (HybridClock::resume(Counter(0)), Additions::default());
+    let number = Some(Value::Plain("-300".into()));
+    let mut object =
+        Object::from_parts(Clock::of_dots([dot(20, 1)]), [(dot(20, 1), record(number, 1, 2))]);
+    let mut first_add = Seen::default();
+    for step in 1..=15_u64 {
+        let (action, context) = match step {
+            14 => (Action::Touch, Seen::default()),
+            15 => (Action::Write, Seen { clock: Clock::new(), ..first_add.clone() }),
+            _ => (Action::Add(step as i64 * 100), Seen::default()),
+        };
+        let record = Record { ends_ms: Some(9000), ..record(None, step.into(), 0) };
+        let intent =
+            Intent { action, context: Some(context), record, uses_metadata: true, read: None };
+        let (incarnation, fresh_actor) = (Incarnation(step.into()), Actor(step));
+        let minter = Minter { incarnation, clock: &mut clock, now_ms: 1 + step, fresh_actor };
+        let done = match action {
+            Action::Add(by) => additions.coordinate(Some(object), (&intent, by), |_| 0, minter),
+            _ => Object::coordinate(Some(object), &intent, minter),
+        };
+        object = done.unwrap().object.with_mine(None);
+        if step == 1 {
+            first_add = object.context(Scope::Everything);
+        }
+    }
+    assert!(object.mark_for_retirement());
+    object
+}
+
+#[test]
+fn object_version_5() {
+    let object = counter();
+    let decoded = Object::decode(sample("object-v5.bin", &object.encode())).unwrap();
+    assert_eq!((decoded.sum(8999), decoded.has_value(9000)), (Ok(8700), false));
+    assert_eq!(decoded, object);
+}
+
+#[test]
+fn context_version_2() {
+    let (sealer, seen) = (Sealer::new(ClusterId(1), [7; 16]), counter().context(Scope::Everything));
+    let sample = sample("context-v2.bin", &sealer.seal_seen(&key(), &seen));
+    assert_eq!(sealer.open_seen(&key(), &sample), Ok(seen));
+}
+
+/// The pointer that a touch of a large record writes.
+#[test]
+fn record_format_4() {
+    let stored_key = record::stored_key(&key());
+    let value = Some(Value::Plain(vec![7; 2000].into()));
+    let object =
+        Object::from_parts(Clock::of_dots([dot(5, 9)]), [(dot(5, 9), record(value, 3, 1))]);
+    let logged = Bytes::from(record::encode(&stored_key, &object));
+    let pointer = record::placed(&stored_key, &record::stored(&stored_key, &logged, (2, 4096)));
+    let expiry = Record { ends_ms: Some(5000), ..record(None, 0, 0) };
+    let intent = Intent { action: Action::Touch, ..Intent::new(None, expiry) };
+    let clock = &mut HybridClock::resume(Counter::default());
+    let minter = Minter { incarnation: Incarnation(8), clock, now_ms: 10, fresh_actor: Actor(5) };
+    let touched = Object::coordinate(Some(object), &intent, minter).unwrap().object;
+    let amended = pointer.unwrap().amended_to(&stored_key, &touched).unwrap();
+    let sample = sample("record-v4.bin", &amended);
+    for bit in 0..sample.len() * 8 {
+        let mut corrupt = sample.to_vec();
+        corrupt[bit / 8] ^= 1 << (bit % 8);
+        assert!(record::derive(&stored_key, &corrupt.into()).is_damaged, "bit {bit}");
+    }
+    let current = record::resolve(&stored_key, sample.clone(), Some(logged));
+    assert_eq!(record::derive(&stored_key, &sample), record::derive(&stored_key, &current));
+    assert_eq!(record::decode(&stored_key, current), Ok(touched));
+}
+
+#[test]
+fn context_version_1() {
+    let sealer = Sealer::new(ClusterId(1), [7; 16]);
+    let sample = sample("context-v1.bin", &sealer.seal(&key(), &clock()));
+    assert_eq!(sealer.open(&key(), &sample), Ok(clock()));
+}
+
+fn keyspace(name: &str, n: u8, mode: Mode, compression: Option<Codec>) -> Keyspace {
+    let (name, value_bytes_max) = (name.to_owned(), 1 << 20);
+    let (conflicts, stamp, generation) = (Conflicts::Siblings, 0, 0);
+    Keyspace {
+        name,
+        n,
+        r: 1,
+        w: n,
+        mode,
+        compression,
+        conflicts,
+        group_by: None,
+        ttl_ms: 0,
+        ttl_max_ms: 0,
+        value_bytes_max,
+        stamp,
+        generation,
+        made_as: None,
+    }
+}
+
+fn layout() -> Layout {
+    let member = |i: u8| Member {
+        uid: Uid(u128::from(i) << 64),
+        name: format!("n{i}"),
+        address: format!("10.0.0.{i}:7400"),
+        zone: format!("z{i}"),
+        weight: u32::from(i),
+    };
+    let default = keyspace("default", 2, Mode::Sloppy, None);
+    let first = Layout::genesis("test", vec![member(1), member(2), member(3)], default).unwrap();
+    let logs = Change::CreateKeyspace(keyspace("logs", 1, Mode::Strict, None));
+    first.changed(&[logs], Vec::new(), None).unwrap()
+}
+
+/// What layouts of before the spread said is read as it was, and written as it was.
+fn old_layout(name: &str, depth: u64, keyspaces: &[&str]) {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/formats").join(name);
+    let sample = std::fs::read(path).unwrap();
+    let layout = Layout::decode(&sample).unwrap();
+    assert_eq!(layout.encode(), sample, "{name}");
+    assert_eq!((layout.depth(), layout.members()), (depth, self::layout().members()));
+    assert_eq!(layout.keyspaces().len(), keyspaces.len());
+    assert!(keyspaces.iter().all(|name| layout.keyspace(name).is_some()));
+}
+
+#[test]
+fn layout_version_1() {
+    old_layout("layout-v1.bin", 2, &["default", "logs"]);
+}
+
+#[test]
+fn layout_version_2() {
+    old_layout("layout-v2.bin", 4, &["default", "logs", "lz4", "zstd"]);
+}
+
+#[test]
+fn layout_version_3() {
+    let first = layout();
+    let mut heavier = first.members()[0].clone();
+    heavier.weight = 9;
+    let uid = first.members()[2].uid;
+    let changes = [
+        Change::Set(heavier),
+        Change::Remove { uid, lost: true },
+        Change::DropKeyspace(KeyspaceId::of("logs")),
+        Change::Spread(2),
+    ];
+    let layout = first.changed(&changes, b"a note".to_vec(), None).unwrap();
+    assert_eq!(Layout::decode(&sample("layout-v3.bin", &layout.encode())), Ok(layout));
+}
+
+#[test]
+fn layout_version_4() {
+    let anew = |name: &str| Change::CreateKeyspace(keyspace(name, 2, Mode::Strict, None));
+    let drop_it = |layout: &Layout| {
+        let id = layout.keyspace("logs").unwrap().id();
+        layout.changed(&[Change::DropKeyspace(id)], Vec::new(), None).unwrap()
+    };
+    let dropped = drop_it(&layout());
+    let again = dropped.changed(&[anew("logs")], Vec::new(), None).unwrap();
+    let layout = drop_it(&again).changed(&[anew("logs")], Vec::new(), None).unwrap();
+    assert_eq!(Layout::decode(&sample("layout-v4.bin", &layout.encode())), Ok(layout));
+}
+
+#[test]
+fn layout_version_5() {
+    let sessions = keyspace("sessions", 2, Mode::Strict, None);
+    let sessions = Keyspace { conflicts: Conflicts::Newest, ttl_ms: 1_800_000, ..sessions };
+    let layout = layout().changed(&[Change::CreateKeyspace(sessions)], Vec::new(), None).unwrap();
+    assert_eq!(Layout::decode(&sample("layout-v5.bin", &layout.encode())), Ok(layout));
+}
+
+#[test]
+fn layout_version_6() {
+    let events = keyspace("events", 2, Mode::Strict, None);
+    let events = Keyspace { group_by: Some(b'/'), ttl_max_ms: 60_000, ..events };
+    let there =
+        layout().changed(&[Change::CreateKeyspace(events.clone())], Vec::new(), None).unwrap();
+    let locks =
+        Keyspace { r: 2, conflicts: Conflicts::Never, ..keyspace("locks", 2, Mode::Strict, None) };
+    let there = there.changed(&[Change::CreateKeyspace(locks)], Vec::new(), None).unwrap();
+    let id = there.keyspace("events").unwrap().id();
+    let changes = [Change::DropKeyspace(id), Change::CreateKeyspace(events)];
+    let layout = there.changed(&changes, Vec::new(), None).unwrap();
+    assert_eq!(Layout::decode(&sample("layout-v6.bin", &layout.encode())), Ok(layout));
+}

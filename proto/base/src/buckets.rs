@@ -1,0 +1,23 @@
+//! The buckets of a latency histogram: four for each power of two.
+
+/// Number of buckets. The last holds everything from about 67 s on.
+pub const BUCKETS: usize = 104;
+
+/// The bucket a latency of `micros` falls in.
+pub fn bucket(micros: u64) -> usize {
+    if micros < 4 {
+        return micros as usize;
+    }
+    let octave = micros.ilog2() as usize;
+    let quarter = (micros >> (octave - 2)) as usize & 3;
+    ((octave - 1) * 4 + quarter).min(BUCKETS - 1)
+}
+
+/// The smallest latency, in microseconds, that falls in bucket `index`.
+pub fn lower_bound(index: usize) -> u64 {
+    if index < 4 {
+        return index as u64;
+    }
+    let (octave, quarter) = (index / 4 + 1, index as u64 % 4);
+    (4 + quarter) << (octave - 2)
+}
