@@ -1,7 +1,7 @@
 //! Draws frames of kvtop as SVG, as they are in a terminal: the pictures of the docs.
 //!
-//! `cargo run -p kvtop --example pictures -- docs` writes them into `docs`; with `light` behind it, for
-//! a light background.
+//! `cargo run -p kvtop --example pictures -- docs/images` writes them into `docs/images`. Append
+//! `light` for a light background.
 
 #[path = "../tests/fixture/mod.rs"]
 mod fixture;

@@ -84,7 +84,7 @@ fn packages_are_installed_run_upgraded_and_removed_and_the_data_stays() {
     let dir = tempfile::tempdir().unwrap();
     let (apart, packages) = (dir.path().join("apart"), dir.path().join("packages"));
     std::fs::create_dir(&apart).unwrap();
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/debian/build");
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../kvd/packaging/debian/build");
     let binaries = binary("kvd");
     let mut build = Command::new(script);
     build.arg(binaries.parent().unwrap()).arg(&packages);

@@ -94,7 +94,7 @@ fn docs_alerts_and_dashboard_name_what_there_is() {
     let documented = named(&read("docs/metrics.md"));
     let only_with_tls = BTreeSet::from(["kvd_certificate_expiry_timestamp_seconds".to_owned()]);
     assert_eq!(documented, &there | &only_with_tls);
-    for file in ["docs/monitoring/alerts.yml", "docs/monitoring/dashboard.json"] {
+    for file in ["kvd/packaging/monitoring/alerts.yml", "kvd/packaging/monitoring/dashboard.json"] {
         let used = named(&read(file));
         assert!(
             !used.is_empty() && used.is_subset(&documented),
@@ -105,7 +105,7 @@ fn docs_alerts_and_dashboard_name_what_there_is() {
     if let Ok(checked) = Command::new("promtool")
         .arg("check")
         .arg("rules")
-        .arg(root().join("docs/monitoring/alerts.yml"))
+        .arg(root().join("kvd/packaging/monitoring/alerts.yml"))
         .output()
     {
         assert!(checked.status.success(), "{}", text(&checked.stderr));

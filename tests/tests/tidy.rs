@@ -144,7 +144,7 @@ fn the_limits_are_those_of_the_code() {
 
 #[test]
 fn every_alarm_has_an_entry() {
-    let (rules, manual) = (read("docs/monitoring/alerts.yml"), read("docs/operating.md"));
+    let (rules, manual) = (read("kvd/packaging/monitoring/alerts.yml"), read("docs/operating.md"));
     let alarms = rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: "));
     let entries: Vec<&str> = manual.lines().filter(|line| line.starts_with("| `")).collect();
     let named = |alarm: &str| entries.iter().any(|entry| entry.contains(&format!("`{alarm}`")));

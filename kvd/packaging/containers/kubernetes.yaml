@@ -1,4 +1,4 @@
-# Three nodes, each with a volume of its own: kubectl apply -f docs/containers/kubernetes.yaml
+# Three nodes, each with a volume of its own: kubectl apply -f kvd/packaging/containers/kubernetes.yaml
 # Without TLS, so whoever reaches port 7400 of a pod can do everything.
 apiVersion: v1
 kind: Service

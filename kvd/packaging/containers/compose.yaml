@@ -1,10 +1,10 @@
-# Three nodes on one machine: docker compose -f docs/containers/compose.yaml up
+# Three nodes on one machine: docker compose -f kvd/packaging/containers/compose.yaml up
 # Without TLS, so whoever reaches their network can do everything. Only loopback reaches n1 from outside.
 name: kvd
 
 x-node: &node
   image: kvd
-  build: { context: ../.., dockerfile: docs/containers/Dockerfile }
+  build: { context: ../../.., dockerfile: kvd/packaging/containers/Dockerfile }
   restart: on-failure
   stop_grace_period: 1m
 
