@@ -2,9 +2,8 @@
 
 use kvd::config::{CertsCommand, Cli, Command, Config, ConfigError, shown};
 use kvd::{certs, dev, server};
-use kvd_net::stats;
 use kvd_runtime::threads::workers;
-use kvd_runtime::{preemption, stderr};
+use kvd_runtime::{logging, preemption, stderr};
 use std::process::ExitCode;
 
 /// Some hundredths less time for a request than with the system's, and what a flood took is given back.
@@ -30,7 +29,7 @@ fn main() -> ExitCode {
 }
 
 fn node(config: Config) -> ExitCode {
-    if let Err(error) = stats::start_logging(config.log_format, &config.log) {
+    if let Err(error) = logging::start(config.log_format, &config.log) {
         return fail(&error, 2);
     }
     finish(block_on(server::run(config)))
