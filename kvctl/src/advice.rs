@@ -61,7 +61,7 @@ fn with_flags(command: &str, typed: &Global) -> String {
 }
 
 #[cfg(test)]
-#[path = "../../tests/src/said.rs"]
+#[path = "../../tests/src/documented_commands.rs"]
 mod said;
 
 #[cfg(test)]

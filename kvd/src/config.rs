@@ -659,7 +659,7 @@ macro_rules! deserialize_from_text {
 deserialize_from_text!(Listen, Advertise, Cycle);
 
 #[cfg(test)]
-#[path = "../../tests/src/said.rs"]
+#[path = "../../tests/src/documented_commands.rs"]
 mod said;
 
 #[cfg(test)]

@@ -337,7 +337,7 @@ fn size(text: &str) -> Result<(u16, u16), String> {
 }
 
 #[cfg(test)]
-#[path = "../../tests/src/said.rs"]
+#[path = "../../tests/src/documented_commands.rs"]
 mod said;
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! Commands that the programs and the docs tell people to type. The crate that has a program's grammar
-//! includes this file in its unit tests, and holds each command against it.
+//! Extracts the commands that the programs and the documentation tell users to type. Each program
+//! includes this file in its unit tests and checks the commands against its argument parser.
 
 use std::fmt::Display;
 use std::path::{Path, PathBuf};

@@ -1,13 +1,10 @@
-//! Faults of a real machine: a disk that is small, fails, tears writes, loses power or lies about
-//! syncs, and a clock that is wrong. Whatever is set up here is undone when it is dropped.
+//! Injects faults into real nodes: disks that fill up, fail, tear writes, lose power or ignore syncs,
+//! and wrong clocks. Every fault is undone when its handle is dropped.
 //!
-//! What a machine does not have it cannot do. Everything here that may be missing returns `None`
-//! then, once it has said why on standard error, and the test ends there. Under CI (the environment
-//! variable `CI` is set) a missing tool is a failure, since `.ci/run` installs it; only where that
-//! could not be done (`KVD_CI_NO_REAL_FAULTS` is set) is it not. What the kernel or a sandbox
-//! refuses, a mount or a trace, is never a failure.
+//! A test has to declare the matching [`crate::requirements`].
 
 use crate::eventually;
+use crate::requirements::{LOOP_DEVICE, PRELOAD, STRACE, TMPFS, Unmet, linux, root, tools};
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -22,54 +19,11 @@ use tempfile::TempDir;
 /// More environment of a node: see [`Shim`].
 pub type Environment = Vec<(&'static str, String)>;
 
-// === what the machine can do ===
-
-/// Whether `tool` can be run; if not, says so.
-///
-/// # Panics
-/// If it is missing under CI.
-pub fn need(tool: &str) -> Option<()> {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    if std::env::split_paths(&path).any(|dir| dir.join(tool).is_file()) {
-        return Some(());
-    }
-    let set = |name| std::env::var_os(name).is_some_and(|value| !value.is_empty());
-    let must = set("CI") && !set("KVD_CI_NO_REAL_FAULTS");
-    assert!(!must, "{tool} is missing, and CI has to have it: see the tools step of .ci/run");
-    skip(&format!("{tool} is not installed"))
-}
-
-/// The Python that has these modules: that of `KVD_PYTHON`, else `python3`. If there is none, says so.
-///
-/// # Panics
-/// If it is missing under CI.
-pub fn need_module(modules: &[&str]) -> Option<String> {
-    let set = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
-    let python = set("KVD_PYTHON").unwrap_or_else(|| "python3".to_owned());
-    let import = format!("import {}", modules.join(", "));
-    let tried = Command::new(&python).args(["-c", &import]).output();
-    if tried.is_ok_and(|tried| tried.status.success()) {
-        return Some(python);
-    }
-    let must = set("CI").is_some() && set("KVD_CI_NO_PYTHON").is_none();
-    let why = format!("{python} does not have {}", modules.join(" and "));
-    assert!(!must, "{why}, and CI has to: see the tools step of .ci/run");
-    skip(&why)
-}
-
-/// Says why a test does nothing. Past the test harness, which hides what a passing test prints.
-pub(crate) fn skip<T>(why: &str) -> Option<T> {
-    let thread = std::thread::current();
-    let test = thread.name().unwrap_or("a test");
-    let _ = writeln!(io::stderr(), "{test} is skipped: {why}"); // nobody may be reading
-    None
-}
-
 /// Runs a command that the machine may refuse.
 ///
 /// # Panics
 /// If it fails for another reason.
-pub(crate) fn attempt(command: &mut Command) -> Option<()> {
+pub(crate) fn attempt(command: &mut Command) -> Result<(), Unmet> {
     const REFUSALS: [&str; 6] = [
         "permission denied",
         "operation not permitted",
@@ -80,12 +34,12 @@ pub(crate) fn attempt(command: &mut Command) -> Option<()> {
     ];
     let Output { status, stderr, .. } = command.output().expect("the tool was found before");
     if status.success() {
-        return Some(());
+        return Ok(());
     }
     let error = String::from_utf8_lossy(&stderr).trim().to_owned();
     let refused = REFUSALS.iter().any(|refusal| error.to_lowercase().contains(refusal));
     assert!(refused, "{command:?}: {status}: {error}");
-    skip(&error)
+    Err(Unmet::because(error))
 }
 
 /// Runs a command that can do what it is asked.
@@ -143,28 +97,41 @@ pub struct Mount {
 
 impl Mount {
     /// One in memory, that holds so much.
-    pub fn tmpfs(mib: u32) -> Option<Self> {
-        need("mount")?;
+    pub fn tmpfs(mib: u32) -> Self {
+        TMPFS.assert_declared();
+        Self::try_tmpfs(mib).expect("a tmpfs mount")
+    }
+
+    pub(crate) fn try_tmpfs(mib: u32) -> Result<Self, Unmet> {
+        linux()?;
+        tools(&["mount"])?;
         let at = tempfile::tempdir().expect("a temporary directory");
         let size = format!("size={mib}m");
         attempt(
             Command::new("mount").args(["-t", "tmpfs", "-o", &size, "kvd-test"]).arg(at.path()),
         )?;
-        Some(Self { at, image: None })
+        Ok(Self { at, image: None })
     }
 
     /// One on a disk whose power can be cut: ext4 on a loop device on a sparse file.
-    pub fn disk(mib: u32) -> Option<Self> {
-        ["mount", "mkfs.ext4"].into_iter().try_for_each(need)?;
+    pub fn disk(mib: u32) -> Self {
+        LOOP_DEVICE.assert_declared();
+        Self::try_disk(mib).expect("a loop mount")
+    }
+
+    pub(crate) fn try_disk(mib: u32) -> Result<Self, Unmet> {
+        linux()?;
+        root()?;
+        tools(&["mount", "mkfs.ext4", "cc"])?;
         let beside = tempfile::tempdir().expect("a temporary directory");
-        let cut = Cut::build(beside.path())?;
+        let cut = Cut::build(beside.path());
         let image = beside.path().join("image");
         let file = File::create(&image).expect("a file for the disk");
         file.set_len(u64::from(mib) << 20).expect("a sparse file");
         must(Command::new("mkfs.ext4").args(["-q", "-F"]).arg(&image));
         let at = tempfile::tempdir().expect("a temporary directory");
         attempt(Command::new("mount").args(["-o", "loop"]).args([&image, at.path()]))?;
-        Some(Self { at, image: Some((beside, cut)) })
+        Ok(Self { at, image: Some((beside, cut)) })
     }
 
     /// Where it is mounted.
@@ -210,17 +177,16 @@ impl Drop for Mount {
 struct Cut(PathBuf);
 
 impl Cut {
-    fn build(dir: &Path) -> Option<Self> {
-        compile(dir, "cut", include_str!("faults/cut.c"), &[]).map(Self)
+    fn build(dir: &Path) -> Self {
+        Self(compile(dir, "cut", include_str!("faults/cut.c"), &[]))
     }
 }
 
-fn compile(dir: &Path, name: &str, source: &str, flags: &[&str]) -> Option<PathBuf> {
-    need("cc")?;
+fn compile(dir: &Path, name: &str, source: &str, flags: &[&str]) -> PathBuf {
     let (from, to) = (dir.join(format!("{name}.c")), dir.join(name));
     fs::write(&from, source).expect("a place for the source");
     must(Command::new("cc").args(["-O2", "-Wall"]).args(flags).arg("-o").args([&to, &from]));
-    Some(to)
+    to
 }
 
 // === a node's own calls ===
@@ -232,9 +198,10 @@ pub struct Shim {
 
 impl Shim {
     /// Compiles it into `dir`.
-    pub fn build(dir: &Path) -> Option<Self> {
+    pub fn build(dir: &Path) -> Self {
+        PRELOAD.assert_declared();
         let library = compile(dir, "shim.so", include_str!("faults/shim.c"), &["-shared", "-fPIC"]);
-        Some(Self { library: library? })
+        Self { library }
     }
 
     /// Half of the `nth` write to a file whose path contains `part` is made; then the process is
@@ -273,17 +240,29 @@ pub struct Failing {
 impl Failing {
     /// From when this returns on, every `call` (such as `fdatasync`) of process `pid` fails with
     /// `error` (such as `EIO`); if there is a `file`, only those on it.
-    pub fn calls(pid: u32, call: &str, error: &str, file: Option<&Path>) -> Option<Self> {
-        Self::inject(pid, call, &format!("error={error}"), file)
+    pub fn calls(pid: u32, call: &str, error: &str, file: Option<&Path>) -> Self {
+        STRACE.assert_declared();
+        Self::inject(pid, call, &format!("error={error}"), file).expect("strace attaches")
     }
 
     /// The next `call` on a file, of each thread, hangs for so many seconds, and then succeeds.
-    pub fn hangs_once(pid: u32, call: &str, seconds: u32, file: &Path) -> Option<Self> {
-        Self::inject(pid, call, &format!("delay_enter={seconds}s:when=1"), Some(file))
+    pub fn hangs_once(pid: u32, call: &str, seconds: u32, file: &Path) -> Self {
+        STRACE.assert_declared();
+        let fault = format!("delay_enter={seconds}s:when=1");
+        Self::inject(pid, call, &fault, Some(file)).expect("strace attaches")
     }
 
-    fn inject(pid: u32, call: &str, fault: &str, file: Option<&Path>) -> Option<Self> {
-        need("strace")?;
+    /// Attaches to another child of this process, as a test does.
+    pub(crate) fn probe() -> Result<(), Unmet> {
+        linux()?;
+        tools(&["strace"])?;
+        let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().expect("cat starts");
+        let attached = Self::inject(child.id(), "fdatasync", "error=EIO", None).map(drop);
+        child.wait().expect("cat exits when its input is closed");
+        attached
+    }
+
+    fn inject(pid: u32, call: &str, fault: &str, file: Option<&Path>) -> Result<Self, Unmet> {
         let log = tempfile::tempdir().expect("a temporary directory");
         let errors = log.path().join("errors");
         let mut strace = Command::new("strace");
@@ -307,11 +286,11 @@ impl Failing {
             is_traced(pid).then_some(true)
         });
         if attached {
-            return Some(failing);
+            return Ok(failing);
         }
         let why = fs::read_to_string(&errors).unwrap_or_default();
         assert!(why.contains("not permitted"), "strace ended: {why}");
-        skip(&why)
+        Err(Unmet::because(why))
     }
 }
 

@@ -1,37 +1,39 @@
-//! The kit for tests that need more than one crate: real `kvd` processes, the real `kvctl`.
+//! The harness for tests that run real `kvd` and `kvctl` processes.
 //!
-//! - [`process`] runs clusters; everything it starts is killed when it is dropped.
-//! - [`load`] puts such a cluster under load and records a [`history`]; [`check`] judges it.
-//! - [`scenario`] is a cluster under load to which something is done, and what must be so after it.
-//! - [`faults`] breaks the disks, syncs, writes and clocks under them; [`ledger`] knows what they
-//!   must not lose by it.
-//! - [`dabble`] does anything to the keys of a linearizable keyspace, for a checker to judge.
-//! - [`http`] speaks HTTP/1.1, right and wrong.
-//! - [`measure`] is what the benchmarks share.
-//! - [`pki`] makes certificates, right ones and wrong ones.
-//! - [`net`] gives a cluster a network of its own, and cuts it.
-//! - [`sources`] are the files of the workspace, for tests that hold the tree to its rules.
-//! - [`wire`] lays siege to its ports.
-//! - [`eventually`] polls with a deadline: no test sleeps and hopes.
-//! - [`one_of_three`] is for what has a time limit of its own, on machines that may stand still.
+//! - [`runner`] schedules the tests, and [`requirements`] decides which of them a machine can run.
+//! - [`process`] starts clusters, and kills every process when its handle is dropped.
+//! - [`load`] generates load and records a [`history`], which [`check`] verifies.
+//! - [`scenario`] runs a cluster under load and verifies that it converges afterwards.
+//! - [`faults`] injects disk and clock faults, and [`ledger`] tracks the writes that must survive.
+//! - [`net`] gives a cluster a private network in which links can be cut.
+//! - [`register_client`] sends random operations to a linearizable keyspace.
+//! - [`http`] is an HTTP/1.1 client that can also send malformed requests.
+//! - [`siege`] sends malformed and abusive traffic to a test cluster.
+//! - [`pki`] creates valid and invalid certificates.
+//! - [`sources`] and [`readme`] read the source files and the documentation.
+//! - [`eventually`] polls with a deadline, and [`one_of_three`] retries a step with a time limit.
 
 pub mod check;
-pub mod dabble;
 pub mod faults;
 pub mod history;
 pub mod http;
+pub mod json_schema;
 pub mod ledger;
 pub mod load;
-pub mod measure;
 pub mod net;
 pub mod pki;
 pub mod process;
 pub mod readme;
+pub mod register_client;
+pub mod requirements;
 pub mod rng;
+pub mod runner;
 pub mod scenario;
+pub mod siege;
 pub mod sources;
 pub mod topology;
-pub mod wire;
+
+pub use tests_macros::test;
 
 use std::time::{Duration, Instant};
 

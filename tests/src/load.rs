@@ -4,7 +4,7 @@
 //! source picks, on a key it picks. A node that is gone costs its tries and stops nothing: the next
 //! try goes to another node under the same request id.
 
-pub mod way;
+pub mod transport;
 
 use crate::history::{Action, Answer, Dot, History, Op, Outcome, Recorder, Run, Version};
 use crate::process::Node;
@@ -20,7 +20,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
-use way::{Reply, Request, Way};
+use transport::{Reply, Request, Way};
 
 /// Of its time a try leaves one part in so many to the way back: the node gives up first, and says
 /// more about why than a client that stopped waiting could.

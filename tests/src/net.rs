@@ -6,10 +6,11 @@
 //! Node n1 listens on 127.0.0.2, n2 on 127.0.0.3, … and speaks from there, so rules can tell who
 //! sends to whom. Clients and `kvctl` speak from 127.0.0.1, which no rule is about.
 //!
-//! What the machine lacks or refuses is told as in [`crate::faults`].
+//! A test has to declare [`NETWORK`].
 
-use crate::faults::{attempt, must, need, skip};
+use crate::faults::{attempt, must};
 use crate::process::{Cluster, Node};
+use crate::requirements::{NETWORK, Unmet, linux, root, tools};
 use std::fs;
 use std::io::Write;
 use std::process::{Child, Command, Stdio};
@@ -26,31 +27,34 @@ pub struct Net {
     rules: Mutex<Vec<String>>,
 }
 
-/// Runs `test` in a private network; not at all, having said why, where there can be none.
+/// Runs `test` in a private network.
 ///
 /// # Panics
-/// If the test does, or under CI if a tool is missing.
+/// If the test panics.
+#[track_caller]
 pub fn within(test: impl FnOnce(&Net) + Send) {
-    let me = std::thread::current();
-    let thread = std::thread::Builder::new().name(me.name().unwrap_or("a test").to_owned());
-    // A thread of its own: the one the harness runs tests on must not stay behind in there.
+    NETWORK.assert_declared();
+    try_within(test).expect("a private network");
+}
+
+pub(crate) fn probe() -> Result<(), Unmet> {
+    linux()?;
+    root()?;
+    tools(&["unshare", "nft", "ip"])?;
+    try_within(|_| {})
+}
+
+fn try_within(test: impl FnOnce(&Net) + Send) -> Result<(), Unmet> {
+    // A separate thread, so that the caller stays in the original network.
     std::thread::scope(|scope| {
-        let body = || {
-            if let Some(net) = Net::enter() {
-                test(&net);
-            }
-        };
-        let outcome = thread.spawn_scoped(scope, body).expect("a thread").join();
-        if let Err(panic) = outcome {
-            std::panic::resume_unwind(panic);
-        }
-    });
+        let outcome = scope.spawn(|| Net::enter().map(|net| test(&net))).join();
+        outcome.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
 }
 
 impl Net {
     /// Moves this thread into a new network.
-    fn enter() -> Option<Self> {
-        ["unshare", "nft", "ip"].into_iter().try_for_each(need)?;
+    fn enter() -> Result<Self, Unmet> {
         let holder = Holder::start()?;
         enter(&holder.link())?;
         drop(holder); // this thread keeps the network now
@@ -59,7 +63,7 @@ impl Net {
         attempt(Command::new("nft").args(["add", "table", "inet", "kvd"]))?;
         let net = Self { rules: Mutex::new(Vec::new()) };
         net.heal();
-        Some(net)
+        Ok(net)
     }
 
     /// `count` nodes in this network, made one cluster.
@@ -118,24 +122,26 @@ impl Net {
 
 /// Moves this thread into the network that a link in `/proc` stands for.
 #[cfg(target_os = "linux")]
-fn enter(link: &str) -> Option<()> {
+fn enter(link: &str) -> Result<(), Unmet> {
     use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
     use std::os::fd::AsFd;
     let link = fs::File::open(link).expect("the network of a process that runs");
     match move_into_link_name_space(link.as_fd(), Some(LinkNameSpaceType::Network)) {
-        Ok(()) => Some(()),
-        Err(rustix::io::Errno::PERM) => skip("this process may not change its network"),
+        Ok(()) => Ok(()),
+        Err(rustix::io::Errno::PERM) => {
+            Err(Unmet::because("this process may not change its network"))
+        }
         Err(error) => panic!("cannot enter the private network: {error}"),
     }
 }
 
 #[cfg(not(target_os = "linux"))]
-fn enter(_: &str) -> Option<()> {
-    skip("only Linux has private networks")
+fn enter(_: &str) -> Result<(), Unmet> {
+    Err(Unmet::because("only Linux has private networks"))
 }
 
 /// The address of the node at a position.
-fn host(position: usize) -> String {
+pub fn host(position: usize) -> String {
     format!("127.0.0.{}", position + 2)
 }
 
@@ -164,7 +170,7 @@ fn apply(rules: &[String]) {
 struct Holder(Child);
 
 impl Holder {
-    fn start() -> Option<Self> {
+    fn start() -> Result<Self, Unmet> {
         let mut cat = Command::new("unshare");
         // Ends with its standard input, so also when this process is killed.
         cat.args(["--net", "cat"]).stdin(Stdio::piped()).stdout(Stdio::null());
@@ -178,13 +184,13 @@ impl Holder {
             (fs::read_link(holder.link()).ok()? != ours).then_some(true)
         });
         if entered {
-            return Some(holder);
+            return Ok(holder);
         }
         let mut why = String::new();
         let mut stderr = holder.0.stderr.take().expect("its standard error is a pipe");
         let _ = std::io::Read::read_to_string(&mut stderr, &mut why); // what there is of it
         assert!(why.contains("not permitted"), "unshare ended: {why}");
-        skip(why.trim())
+        Err(Unmet::because(why.trim()))
     }
 
     fn link(&self) -> String {
@@ -196,64 +202,5 @@ impl Drop for Holder {
     fn drop(&mut self) {
         let _ = self.0.kill(); // it may have ended
         let _ = self.0.wait();
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use std::net::UdpSocket;
-    use std::time::Duration;
-
-    /// Of so many packets from one node's address to another's, how many arrive.
-    fn arrive(from: usize, to: usize, count: usize) -> usize {
-        let sender = UdpSocket::bind((host(from), 0)).expect("an address of loopback");
-        let receiver = UdpSocket::bind((host(to), 0)).expect("an address of loopback");
-        let address = receiver.local_addr().expect("it is bound");
-        receiver.set_read_timeout(Some(Duration::from_millis(50))).expect("a timeout");
-        // Loopback delivers before sending returns, so what has not come by then is lost.
-        (0..count)
-            .filter(|_| {
-                sender.send_to(b"x", address).expect("sending is not refused");
-                receiver.recv(&mut [0]).is_ok()
-            })
-            .count()
-    }
-
-    #[test]
-    fn what_is_cut_is_cut_that_way_alone_and_heals() {
-        within(|net| {
-            assert_eq!(arrive(0, 1, 5), 5);
-            net.cut_one_way(0, 1);
-            assert_eq!([arrive(0, 1, 5), arrive(1, 0, 5), arrive(0, 2, 5)], [0, 5, 5]);
-            net.cut(1, 2);
-            assert_eq!([arrive(0, 1, 5), arrive(1, 2, 5), arrive(2, 1, 5)], [0, 0, 0]);
-            net.heal();
-            assert_eq!([arrive(0, 1, 5), arrive(1, 2, 5), arrive(2, 1, 5)], [5, 5, 5]);
-            net.split(&[0, 1], &[2]);
-            assert_eq!([arrive(0, 1, 5), arrive(0, 2, 5), arrive(2, 1, 5)], [5, 0, 0]);
-        });
-    }
-
-    #[test]
-    fn about_as_many_packets_are_lost_as_is_said() {
-        within(|net| {
-            net.lossy(20);
-            let lost = 400 - arrive(0, 1, 400);
-            assert!((40..=120).contains(&lost), "{lost} of 400 were lost"); // 5 deviations
-        });
-    }
-
-    #[test]
-    fn nothing_outside_is_changed() {
-        let networks = || fs::read_link("/proc/thread-self/ns/net").expect("a network");
-        let before = networks();
-        let mut inside = None;
-        within(|net| {
-            net.cut(0, 1);
-            inside = Some(networks());
-        });
-        assert_eq!(networks(), before);
-        assert_ne!(inside, Some(before));
     }
 }

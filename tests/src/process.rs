@@ -450,6 +450,20 @@ pub fn ok(kvctl: Kvctl) -> Vec<u8> {
     output.stdout
 }
 
+/// The current and the peak resident memory of a process, in KiB.
+///
+/// # Panics
+/// If it has ended.
+pub fn memory_kib(pid: u32) -> (u64, u64) {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("it runs");
+    let number = |name: &str| {
+        let line = status.lines().find_map(|line| line.strip_prefix(name));
+        let kib = line.and_then(|line| line.trim().trim_end_matches(" kB").trim().parse().ok());
+        kib.expect("a number of KiB")
+    };
+    (number("VmRSS:"), number("VmHWM:"))
+}
+
 /// Bytes as text.
 pub fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
@@ -484,17 +498,26 @@ pub fn own_address(node: &mut Node) {
     node.address = node.address.replacen("127.0.0.1:", &format!("127.0.0.{}:", number + 1), 1);
 }
 
-/// A loopback address that is this process's as long as it runs. Below the range that outgoing connections
-/// use, and kept by a UDP socket of the same number: so the port is still free when a killed node comes back
-/// to it, however many tests run beside this one.
+/// A loopback address that is reserved for this process: see [`free_ports`].
 pub fn free_address() -> String {
-    static KEPT: Mutex<Vec<UdpSocket>> = Mutex::new(Vec::new());
+    format!("127.0.0.1:{}", free_ports(1))
+}
+
+/// Reserves consecutive ports for as long as this process runs, and returns the first.
+///
+/// The ports are below the ephemeral range, and each is marked by a UDP socket with the same number.
+/// A killed node therefore finds its port free again, however many other tests are running.
+pub fn free_ports(count: u16) -> u16 {
+    static RESERVED: Mutex<Vec<UdpSocket>> = Mutex::new(Vec::new());
+    let reserve = |port: u16| {
+        let marker = UdpSocket::bind(("127.0.0.1", port)).ok()?;
+        TcpListener::bind(("127.0.0.1", port)).ok().map(|_| marker)
+    };
     eventually("a free port", || {
         let bytes = random_bytes(2);
-        let port = 10_000 + u16::from_be_bytes([bytes[0], bytes[1]]) % 20_000;
-        let kept = UdpSocket::bind(("127.0.0.1", port)).ok()?;
-        TcpListener::bind(("127.0.0.1", port)).ok()?;
-        KEPT.lock().unwrap_or_else(PoisonError::into_inner).push(kept);
-        Some(format!("127.0.0.1:{port}"))
+        let first = 10_000 + u16::from_be_bytes([bytes[0], bytes[1]]) % 20_000;
+        let markers: Vec<UdpSocket> = (first..first + count).map(reserve).collect::<Option<_>>()?;
+        RESERVED.lock().unwrap_or_else(PoisonError::into_inner).extend(markers);
+        Some(first)
     })
 }

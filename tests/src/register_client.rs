@@ -1,8 +1,7 @@
-//! Clients of a linearizable keyspace that do anything to any key, and tell it as [`one_order`] wants it.
-//!
-//! [`one_order`]: crate::check::one_order
+//! A client that sends random operations to a linearizable keyspace and records them for
+//! [`crate::check::linearizability`].
 
-use crate::check::one_order::{Found, Step};
+use crate::check::linearizability::{Found, Step};
 use crate::process::text;
 use crate::rng::Rng;
 use bytes::Bytes;
@@ -12,11 +11,11 @@ use proto::v1::{DeleteRequest, ErrorCode, GetRequest, OnlyIf, Outcome, PutReques
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// Does anything to any key through any node, once each, and tells what came of it.
+/// Sends random operations through random nodes, without retries, and returns them by key index.
 ///
 /// # Panics
 /// If a value is read that is none of its own.
-pub async fn dabble(
+pub async fn run_client(
     (who, keys): (u64, usize),
     (dial, nodes): (Dial, Vec<String>),
     mut rng: Rng,

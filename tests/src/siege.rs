@@ -1,5 +1,5 @@
-//! What may arrive at an open port: noise, requests that were tampered with, half of things, floods,
-//! and clients that never take what they asked for. All of it bounded, to loopback, and from a seed.
+//! Abusive traffic for a test cluster: noise, corrupted and truncated requests, floods, and clients
+//! that never read. All of it is seeded, bounded and sent over loopback.
 
 use crate::process::{Cluster, ok};
 use crate::rng::Rng;

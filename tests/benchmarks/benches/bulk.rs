@@ -2,19 +2,21 @@
 //! small values. First of three nodes, each of which is a replica of every key; then of seven, where the node
 //! that is asked is a replica of fewer than half.
 //!
-//! `cargo build --release --workspace && cargo bench -p tests --bench bulk`
+//! `cargo build --release --workspace && cargo bench -p benchmarks --bench bulk`
 //!
 //! `KVD_BENCH_ROWS` says how many rows there are (50,000 unless it says). Put into the `deps` folder beside the
 //! binaries of an earlier release, it measures those: `bulk load` leaves out what they may lack, and
 //! `bulk many-nodes` all but the second part.
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
+pub mod measure;
+
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
+use measure::{Used, machine, number_from_env};
 use proto::client::Client;
 use proto::v1::{GetManyRequest, GetRequest, PutManyRequest, PutRequest, get_outcome, put_outcome};
 use std::time::{Duration, Instant};
-use tests::measure::{Used, machine, number_from_env};
 use tests::process::{Cluster, ok};
 
 /// Single requests at once, and keys of one batch.

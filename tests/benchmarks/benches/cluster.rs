@@ -1,20 +1,22 @@
 //! A real cluster under load: three nodes, N=3 R=2 W=2, 1 KiB values.
 //!
-//! `cargo build --release --workspace && cargo bench -p tests`
+//! `cargo build --release --workspace && cargo bench -p benchmarks --bench cluster`
 //!
 //! CPU per operation, summed over the server processes, is the figure that holds on a shared
 //! machine; rates and latencies are of this run on this machine.
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
+pub mod measure;
+
 use bytes::Bytes;
+use measure::Used;
 use proto::client::Client;
 use proto::v1::{GetRequest, PutRequest};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tests::http::Connection;
-use tests::load::way::{Reply, Request, Way};
-use tests::measure::Used;
+use tests::load::transport::{Reply, Request, Way};
 use tests::process::Cluster;
 use tests::random_bytes;
 

@@ -1,6 +1,6 @@
 //! `kvctl dump` and a fourth node, where the data is on disk and not in memory: N=3, 1 KiB values.
 //!
-//! `cargo build --release --workspace && cargo bench -p tests --bench cold`
+//! `cargo build --release --workspace && cargo bench -p benchmarks --bench cold`
 //!
 //! | variable | what | unless it says |
 //! |---|---|---|
@@ -9,9 +9,11 @@
 //! | `KVD_BENCH_BESIDE` | other builds of kvd to measure, separated by colons | none |
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
+pub mod measure;
+
+use measure::{Used, evict, fill, machine, number_from_env, programs, settle};
 use std::path::Path;
 use std::time::Instant;
-use tests::measure::{Used, evict, fill, machine, number_from_env, programs, settle};
 use tests::process::{Cluster, Node, ok};
 use tests::topology::throttle;
 

@@ -1,7 +1,7 @@
 //! What adding a node takes, what clients notice of it, and how load follows weight: real nodes,
 //! N=3 R=2 W=2.
 //!
-//! `cargo build --release --workspace && cargo bench -p tests --bench elastic [-- SECTION]`
+//! `cargo build --release --workspace && cargo bench -p benchmarks --bench elastic [-- SECTION]`
 //!
 //! Sections: `grow`, `weight`. From the environment:
 //!
@@ -15,7 +15,10 @@
 //! Rates and latencies are of this run on this machine; compare those of one run with each other.
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
+pub mod measure;
+
 use bytes::Bytes;
+use measure::{cpu_us, cpu_us_of_all, fill, key, machine, number_from_env, quantile_ms};
 use proto::client::Client;
 use proto::token::Token;
 use proto::v1::replica_answer::Verdict;
@@ -27,7 +30,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
-use tests::measure::{cpu_us, cpu_us_of_all, fill, key, machine, number_from_env, quantile_ms};
 use tests::process::Cluster;
 use tests::random_bytes;
 use tests::rng::Rng;

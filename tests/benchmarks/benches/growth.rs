@@ -1,20 +1,22 @@
 //! What a put and a get cost as data grows: three nodes, N=3 R=2 W=2, 1 KiB values, 64 requests at once.
 //!
-//! `cargo build --release --workspace && cargo bench -p tests --bench growth`
+//! `cargo build --release --workspace && cargo bench -p benchmarks --bench growth`
 //!
 //! `KVD_BENCH_KEYS` says around how many keys it is measured (1,000,000 unless it says). A second cluster with a
 //! tenth of them takes turns with the first: what holds on a shared machine are the ratios of the two.
 //! `KVD_BENCH_REST_MINUTES` says how long the room on disk is watched after the last put (0).
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
+pub mod measure;
+
 use bytes::Bytes;
+use measure::{Line, key, machine, number_from_env, warm};
 use proto::client::Client;
 use proto::v1::{GetRequest, PutRequest};
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
-use tests::measure::{Line, key, machine, number_from_env, warm};
 use tests::process::{Cluster, own_address};
 use tests::random_bytes;
 use tests::rng::Rng;

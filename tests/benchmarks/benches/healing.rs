@@ -1,11 +1,14 @@
 //! What healing takes, and what clients notice of it: three real nodes, N=3 R=2 W=2.
 //!
-//! `cargo build --release --workspace && cargo bench -p tests --bench healing [-- SECTION]`
+//! `cargo build --release --workspace && cargo bench -p benchmarks --bench healing [-- SECTION]`
 //!
 //! Sections: `pause`, `overload`, `hints`, `converge`, `compare`. Rates and latencies are of this run on this
 //! machine; compare those of one run with each other.
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
+pub mod measure;
+
+use measure::{cpu_us, fill, key};
 use proto::client::Client;
 use proto::v1::{
     GetRequest, HintAction, HintsRequest, NodeState, PairView, PutRequest, RepairRequest,
@@ -14,7 +17,6 @@ use rustix::process::Signal;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
-use tests::measure::{cpu_us, fill, key};
 use tests::process::Cluster;
 use tests::random_bytes;
 

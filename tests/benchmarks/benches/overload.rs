@@ -2,14 +2,17 @@
 //! over HTTP: how much they still answer, how early they refuse the rest, how much memory they take,
 //! and how soon they are as quick as before.
 //!
-//! `cargo build --release --workspace && cargo bench -p tests --bench overload`
+//! `cargo build --release --workspace && cargo bench -p benchmarks --bench overload`
 //!
 //! Requests come at their rate whether answered or not, from this process, on a core of its own. A second
 //! cluster, which is never overloaded, is asked in turn with the first before and after: so what the
 //! machine does meanwhile is told apart from what the overload left behind.
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
+pub mod measure;
+
 use bytes::Bytes;
+use measure::{cpu_us, keep_apart, memory_kib, number_from_env};
 use proto::client::Client;
 use proto::v1::{ErrorCode, GetRequest, PutRequest};
 use std::collections::BTreeMap;
@@ -19,8 +22,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tests::http::Connection;
-use tests::load::way::{Reply, Request, Way};
-use tests::measure::{cpu_us, keep_apart, memory_kib, number_from_env};
+use tests::load::transport::{Reply, Request, Way};
 use tests::process::{Cluster, own_address};
 use tests::random_bytes;
 use tokio::sync::Semaphore;

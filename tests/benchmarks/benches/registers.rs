@@ -1,16 +1,18 @@
 //! What it costs that one value is right: a linearizable keyspace beside a strict one, three nodes, values of
 //! 1 KiB, 64 requests at once, and one client alone.
 //!
-//! `cargo build --release --workspace && cargo bench -p tests --bench registers`
+//! `cargo build --release --workspace && cargo bench -p benchmarks --bench registers`
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
+
+pub mod measure;
 
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
+use measure::{Used, machine, number_from_env, quantile_ms};
 use proto::client::Client;
 use proto::v1::{AddRequest, GetRequest, OnlyIf, PutRequest};
 use std::sync::Mutex;
 use std::time::Instant;
-use tests::measure::{Used, machine, number_from_env, quantile_ms};
 use tests::process::{Cluster, ok};
 use tests::random_bytes;
 

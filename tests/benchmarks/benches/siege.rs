@@ -1,7 +1,7 @@
 //! What clients who behave notice of attackers: three nodes, a steady load, half of it over HTTP, and
 //! each kind of attack by itself, then all at once.
 //!
-//! `cargo build --release --workspace && cargo bench -p tests --bench siege`
+//! `cargo build --release --workspace && cargo bench -p benchmarks --bench siege`
 //!
 //! Attackers have what nodes and clients leave of the processors: as from elsewhere, they take time from
 //! the nodes by what they send and not by what they compute. With `KVD_BENCH_APART=1` nodes have one core
@@ -9,13 +9,15 @@
 //! what counts.
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
+pub mod measure;
+
+use measure::{cpu_us, cpu_us_of_all, keep_apart, number_from_env};
 use rustix::process::setpriority_process;
 use rustix::thread::gettid;
 use std::time::Duration;
 use tests::load::{Load, Options, Summary};
-use tests::measure::{cpu_us, cpu_us_of_all, keep_apart, number_from_env};
 use tests::process::{Cluster, own_address};
-use tests::wire::{ATTACKS, Attack, Siege, talks};
+use tests::siege::{ATTACKS, Attack, Siege, talks};
 
 /// The nicest.
 const LEAST_PRIORITY: i32 = 19;

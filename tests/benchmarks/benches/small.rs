@@ -1,19 +1,21 @@
 //! Many small records on one node: what ten times as many cost. Values of 100 bytes, put in batches, read one by
 //! one.
 //!
-//! `cargo build --release --workspace && cargo bench -p tests --bench small`
+//! `cargo build --release --workspace && cargo bench -p benchmarks --bench small`
 //!
 //! `KVD_BENCH_KEYS` says among how many it is measured (10,000,000 unless it says). A second node with a tenth of
 //! them takes turns with the first: what holds on a shared machine are the ratios of the two.
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
+pub mod measure;
+
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
+use measure::{Line, key, machine, number_from_env, warm};
 use proto::client::Client;
 use proto::v1::{GetRequest, PutManyRequest, PutRequest, put_outcome};
 use std::ops::Range;
 use std::time::Instant;
-use tests::measure::{Line, key, machine, number_from_env, warm};
 use tests::process::Cluster;
 use tests::random_bytes;
 use tests::rng::Rng;

@@ -1,6 +1,6 @@
-//! The search for one order, against trying all orders.
+//! Compares the linearizability checker with a search through all permutations.
 
-use super::one_order::{Found, State, Step, one_order};
+use super::linearizability::{Found, State, Step, one_order};
 use crate::rng::Rng;
 
 /// Tries all orders of all steps, of which those without an answer may be left out.

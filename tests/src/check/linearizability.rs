@@ -1,9 +1,8 @@
-//! Whether all that was done to one key can have happened in one order, each step at an instant between question
-//! and answer. (Wing and Gong, "Testing and Verifying Concurrent Objects", 1993; with the memory of Lowe,
-//! "Testing for Linearizability", 2017.)
+//! A linearizability checker for the history of one key (Wing and Gong, "Testing and Verifying
+//! Concurrent Objects", 1993, with the memoization from Lowe, "Testing for Linearizability", 2017).
 //!
-//! A search over the sets of steps that may have happened, with what the key held then. What only looks and fits
-//! is taken at once: it changes nothing for the others.
+//! It searches the sets of operations that may have taken effect, together with the resulting value.
+//! A read that matches the current value is applied immediately, because it affects no other operation.
 
 use std::collections::HashSet;
 

@@ -11,14 +11,14 @@
 //! be stored twice, and show again when only one of the two was replaced.
 
 #[cfg(test)]
-mod by_force;
+mod brute_force;
 pub mod c1;
 pub mod c10;
 pub mod c2;
 pub mod c4;
 pub mod c9;
 mod graph;
-pub mod one_order;
+pub mod linearizability;
 mod sweep;
 
 use crate::history::{History, Op};

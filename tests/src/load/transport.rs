@@ -1,4 +1,4 @@
-//! One request to one node, over gRPC or over HTTP, with the same answer.
+//! Sends one request to one node over gRPC or HTTP, and returns the response in a common form.
 
 use crate::http::{Answer, Connection};
 use base64::Engine;

@@ -1,5 +1,4 @@
-//! What the open port of a node withstands, on real processes.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+//! Admission control, connection limits and abusive clients.
 
 use proto::client::Client;
 use proto::v1::{
@@ -12,10 +11,9 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 use tests::eventually;
 use tests::load::{Load, Options, Summary};
-use tests::measure::memory_kib;
-use tests::process::{Cluster, Node, ok, own_address, text};
+use tests::process::{Cluster, Node, memory_kib, ok, own_address, text};
 use tests::rng::seed_of_run;
-use tests::wire::{ATTACKS, Siege, ask_for_all, talks};
+use tests::siege::{ATTACKS, Siege, ask_for_all, talks};
 
 /// How long the siege lasts.
 const SIEGE: Duration = Duration::from_secs(60);
@@ -24,7 +22,7 @@ fn open_files(node: &Node) -> usize {
     fs::read_dir(format!("/proc/{}/fd", node.pid())).unwrap().count()
 }
 
-#[test]
+#[test(needs(PROCFS))]
 fn a_cluster_under_siege_serves_who_behaves_and_keeps_nothing_of_it() {
     let cluster = Cluster::start(3);
     for via in 0..3 {
@@ -104,7 +102,7 @@ fn client_threads(node: &Node) -> Vec<(i32, u64)> {
     tasks.filter_map(stat).collect()
 }
 
-#[test]
+#[test(needs(PROCFS))]
 fn clients_are_served_by_threads_that_let_those_of_nodes_go_first() {
     let secured = Cluster::secured_with(2, |_| {});
     // In the clear, by their addresses.
@@ -133,7 +131,7 @@ fn clients_are_served_by_threads_that_let_those_of_nodes_go_first() {
     }
 }
 
-#[test]
+#[test(needs(PROCFS))]
 fn members_that_are_known_by_names_are_told_by_the_addresses_these_lead_to() {
     let named = |address: &str| address.replace("127.0.0.1:", "localhost:");
     let mut cluster = Cluster::blank_with(2, |node| {
@@ -205,7 +203,7 @@ fn a_large_request_is_refused_in_words_and_its_connection_goes_on() {
     }
 }
 
-#[test]
+#[test(needs(PROCFS))]
 fn who_does_not_take_what_it_asked_for_is_cut_off() {
     let cluster = Cluster::start(1);
     let (_, large) = talks(&cluster);
@@ -331,7 +329,7 @@ fn who_connects_again_and_again_waits_and_is_served() {
     drop(at_once);
 }
 
-#[test]
+#[test(needs(PROCFS))]
 fn what_clients_send_takes_no_more_memory_than_there_is_for_it() {
     let mut cluster = Cluster::start_with(1, |node| node.env.push(("KVD_CLIENT_MIB", "64".into())));
     let client = cluster.client(0);

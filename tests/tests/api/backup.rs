@@ -1,5 +1,4 @@
 //! Backups of real clusters, and what comes back from them.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use proto::v1::GetRequest;
 use std::fs;
@@ -683,7 +682,7 @@ fn five_nodes_load_back_up_and_restore_every_kind_of_keyspace() {
 /// incremental: `s/deleted` was removed and `s/added` created after the first one.
 #[test]
 fn dumps_and_backups_of_the_previous_release_still_load() {
-    let samples = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/backup/format-1");
+    let samples = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/api/backup/format-1");
     let (cluster, made) = (Cluster::start(1), samples.join("backup"));
     ok(cluster.kvctl(&["backup", "verify", made.to_str().unwrap()]));
     ok(cluster.kvctl(&["backup", "restore", made.to_str().unwrap(), "--yes"]));

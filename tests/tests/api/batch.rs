@@ -1,5 +1,4 @@
 //! Many puts and gets in one call: real processes.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use bytes::Bytes;
 use proto::v1::{

@@ -1,5 +1,4 @@
-//! `kvctl bench` on a real cluster.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+//! `kvctl bench`.
 
 use tests::process::{Cluster, ok};
 use tests::topology::json;

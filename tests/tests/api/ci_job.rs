@@ -1,5 +1,4 @@
-//! A CI job in bash: what `kvctl` promises scripts, from bringing a cluster up to comparing its dump.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+//! A non-interactive Bash job that takes a cluster from blank nodes to a verified dump.
 
 use std::process::{Command, Stdio};
 use tests::process::{Node, binary};
@@ -12,7 +11,7 @@ fn a_job_runs_without_a_terminal_from_blank_nodes_to_a_dump_that_is_the_same() {
     nodes.iter_mut().for_each(Node::start);
     let programs = binary("kvctl").parent().unwrap().display().to_string();
     let mut job = Command::new("bash");
-    job.args(["-ec", include_str!("job/job.sh")]).current_dir(dir.path()).stdin(Stdio::null());
+    job.args(["-ec", include_str!("ci_job.sh")]).current_dir(dir.path()).stdin(Stdio::null());
     job.env_clear().env("HOME", dir.path()).env("PATH", format!("{programs}:/usr/bin:/bin"));
     job.envs(nodes.iter().map(|node| (&node.name, &node.address)));
     let output = job.output().unwrap();

@@ -1,5 +1,4 @@
 //! Keyspaces that compress: real clusters, and the bytes on their disks.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use prost::Message;
 use proto::error::detail;

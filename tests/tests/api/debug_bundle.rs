@@ -1,5 +1,4 @@
-//! `kvctl debug bundle`: what it gathers about a real cluster.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+//! `kvctl debug bundle`.
 
 use serde_json::Value;
 use std::fs;

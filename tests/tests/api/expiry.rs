@@ -1,11 +1,9 @@
 //! Values that expire: real processes.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use proto::v1::{GetClusterRequest, PutRequest};
 use std::time::{SystemTime, UNIX_EPOCH};
 use tests::eventually;
 use tests::http::ask;
-#[cfg(target_os = "linux")]
 use tests::net;
 use tests::process::{Cluster, ok, run, text};
 
@@ -190,14 +188,12 @@ fn an_earlier_expired_value_does_not_take_a_later_delete_with_it() {
 }
 
 /// Sends a request for `path`, which starts with the keyspace, and returns the status.
-#[cfg(target_os = "linux")]
 fn status(cluster: &Cluster, via: usize, request: (&str, &str), ttl: &str, body: &[u8]) -> u16 {
     let (method, path) = (request.0, format!("/v1/kv/{}", request.1));
     ask(&cluster.nodes[via].address, (method, &path), &[("kvd-ttl", ttl)], body).status
 }
 
-#[test]
-#[cfg(target_os = "linux")]
+#[test(needs(NETWORK))]
 fn an_isolated_replica_keeps_an_overwrite_while_the_others_extend_the_old_value() {
     net::within(|net| {
         let settings = || SETTINGS.map(|(name, value)| (name, value.to_owned()));
@@ -265,8 +261,7 @@ fn an_isolated_replica_keeps_an_overwrite_while_the_others_extend_the_old_value(
     });
 }
 
-#[test]
-#[cfg(target_os = "linux")]
+#[test(needs(NETWORK))]
 fn a_touch_neither_rewrites_nor_resends_a_large_value() {
     const TOUCHES: u64 = 100;
     const VALUE_BYTES: u64 = 1 << 20;

@@ -1,5 +1,4 @@
-//! What takes most of a node's requests, as operators see it: real processes.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+//! Detection and reporting of hot keys and key groups.
 
 use bytes::Bytes;
 use proto::client::Client;
@@ -8,7 +7,6 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tests::eventually;
-use tests::faults::need;
 use tests::process::{Cluster, ok, run, text};
 use tests::topology::json;
 
@@ -85,11 +83,8 @@ fn a_group_that_takes_most_requests_is_first_on_each_of_its_nodes() {
     assert!(table.lines().any(|line| line.contains("events") && line.contains("ann/")), "{table}");
 }
 
-#[test]
+#[test(needs(TASKSET))]
 fn a_node_that_is_busy_with_one_group_is_warned_of() {
-    if need("taskset").is_none() {
-        return;
-    }
     let cluster = Cluster::start(1);
     // One processor, so that a single client keeps it busy.
     let pid = cluster.nodes[0].pid().to_string();

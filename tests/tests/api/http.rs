@@ -1,5 +1,4 @@
 //! HTTP on real processes: what applications do with it, and what is refused.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use proto::tls::{certificates, client_config, key_for, roots};
 use rustix::process::Signal;
@@ -15,7 +14,7 @@ use tests::process::{Cluster, Node, client_files, ok};
 fn http(node: &Node, method: &str, path: &str, headers: &[(&str, &str)], body: &[u8]) -> Answer {
     let answer = ask(&node.address, (method, path), headers, body);
     let contract: Value =
-        serde_json::from_str(include_str!("../../kvd/src/api/http/openapi.json")).unwrap();
+        serde_json::from_str(include_str!("../../../kvd/src/api/http/openapi.json")).unwrap();
     let path = path.split('?').next().unwrap();
     let template = match path.strip_prefix("/v1/kv/") {
         Some(rest) if rest.contains('/') => "/v1/kv/{keyspace}/{key}",

@@ -1,12 +1,10 @@
-//! What `kvctl` prints with `-o json`, held against what `kvctl schema` says of it: every command,
-//! on a real cluster.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+//! Validates the JSON output of every `kvctl` command against `kvctl schema`.
 
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::fs;
 use std::process::{Command, Stdio};
-use tests::faults::need;
+use tests::json_schema::violations;
 use tests::process::{Cluster, Node, binary, ok, run, text};
 use tests::topology::json;
 
@@ -142,12 +140,10 @@ fn close(schema: &mut Value) {
 
 /// Holds all documents of an output against a schema, and gives how many there are.
 fn check(schema: &Value, printed: &[u8], what: &str) -> usize {
-    let validator = jsonschema::validator_for(schema).unwrap();
     let documents = serde_json::Deserializer::from_slice(printed).into_iter::<Value>();
     let check = |document: Result<Value, _>| {
         let document = document.unwrap();
-        let wrong = validator.iter_errors(&document);
-        let wrong: Vec<String> = wrong.map(|it| format!("{}: {it}", it.instance_path())).collect();
+        let wrong = violations(schema, &document);
         assert!(wrong.is_empty(), "{what}: {wrong:#?}\n{document:#}");
     };
     documents.map(check).count()
@@ -174,6 +170,7 @@ fn every_command_prints_what_its_schema_says() {
     let init = format!("cluster init --name test --yes {}", members.join(" "));
 
     let all = commands(&cluster);
+    let error_schema = schema(&cluster, "error");
     let mut untried = all.clone();
     for line in [init.as_str()].into_iter().chain(COMMANDS.trim().lines().map(str::trim)) {
         let (exit, command) = match line.split_once(' ') {
@@ -196,20 +193,23 @@ fn every_command_prints_what_its_schema_says() {
         assert_eq!(output.status.code(), Some(exit), "{line}: {error}");
         let printed = check(&schema(&cluster, name), &output.stdout, line);
         let failed = error.lines().filter(|line| line.starts_with("{\"error\""));
-        let failed = check(&schema(&cluster, "error"), failed.collect::<String>().as_bytes(), line);
+        let failed = check(&error_schema, failed.collect::<String>().as_bytes(), line);
         assert!(printed + failed > 0, "{line} printed nothing");
         untried.remove(name);
     }
-    // It needs a terminal.
-    if need("script").is_some() {
-        let edit = format!("{} edit brief -o json", binary("kvctl").display());
-        let mut terminal = Command::new("script");
-        terminal.args(["-qec", &edit, "/dev/null"]).env("EDITOR", "echo more >");
-        terminal.env("KVCTL_ENDPOINTS", &cluster.nodes[0].address).env("HOME", cluster.dir());
-        terminal.env_remove("CI"); // nobody is at a terminal there
-        let output = terminal.stdin(Stdio::null()).output().unwrap();
-        assert_eq!(check(&schema(&cluster, "edit"), &output.stdout, "edit"), 1);
-    }
-    untried.remove("edit");
+    untried.remove("edit"); // see the next test
     assert!(untried.is_empty(), "not tried: {untried:?}");
+}
+
+#[test(needs(SCRIPT))]
+fn edit_prints_what_its_schema_says() {
+    let cluster = Cluster::start(1);
+    ok(cluster.kvctl(&["put", "brief", "v", "--ttl", "1h"]));
+    let edit = format!("{} edit brief -o json", binary("kvctl").display());
+    let mut terminal = Command::new("script");
+    terminal.args(["-qec", &edit, "/dev/null"]).env("EDITOR", "echo more >");
+    terminal.env("KVCTL_ENDPOINTS", &cluster.nodes[0].address).env("HOME", cluster.dir());
+    terminal.env_remove("CI"); // kvctl is never interactive in CI
+    let output = terminal.stdin(Stdio::null()).output().unwrap();
+    assert_eq!(check(&schema(&cluster, "edit"), &output.stdout, "edit"), 1);
 }

@@ -1,5 +1,4 @@
-//! Keys that lie together, in order: real processes.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+//! Key groups: co-located keys and ordered scans.
 
 use proto::token::Token;
 use tests::eventually;

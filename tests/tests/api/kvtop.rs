@@ -1,11 +1,11 @@
 //! kvtop as somebody has it open in a terminal, beside a real cluster that fails and grows.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+use rustix::process::{Pid, Signal, kill_process};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
+use tests::eventually;
 use tests::process::{Cluster, binary, ok, run, text};
-use tests::{eventually, faults};
 
 /// A terminal of its own, with kvtop between two looks at its settings.
 struct Terminal {
@@ -80,9 +80,8 @@ impl Drop for Terminal {
     }
 }
 
-#[test]
+#[test(needs(TMUX))]
 fn it_tells_what_happens_to_a_cluster_and_survives_it() {
-    let Some(()) = faults::need("tmux") else { return };
     let mut cluster = Cluster::start(3);
     let terminal =
         Terminal::start(cluster.dir(), &format!("--admin --endpoint {}", cluster.nodes[0].address));
@@ -143,9 +142,8 @@ fn grows(cluster: &mut Cluster, terminal: &Terminal) {
     terminal.shows(&["all 4 nodes up"]);
 }
 
-#[test]
+#[test(needs(TMUX))]
 fn a_signal_gives_the_terminal_back_while_a_command_runs() {
-    let Some(()) = faults::need("tmux") else { return };
     let cluster = Cluster::start(1);
     let terminal =
         Terminal::start(cluster.dir(), &format!("--endpoint {}", cluster.nodes[0].address));
@@ -160,7 +158,7 @@ fn a_signal_gives_the_terminal_back_while_a_command_runs() {
     let shell = terminal.tmux(&["display-message", "-p", "#{pane_pid}"]);
     let kvtop = children(shell.trim()).pop().expect("it runs");
     let kvctl = children(&kvtop).pop().expect("it runs too");
-    assert!(Command::new("kill").arg(&kvtop).status().unwrap().success());
+    kill_process(Pid::from_raw(kvtop.parse().unwrap()).unwrap(), Signal::TERM).unwrap();
     terminal.shows(&["ended 143"]);
     terminal.is_given_back();
     // One that has ended and that nobody has asked about has no command line any more.

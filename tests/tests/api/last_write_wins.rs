@@ -1,5 +1,4 @@
-//! Keyspaces in which the newest write wins: real processes.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+//! Last-write-wins keyspaces.
 
 use tests::check;
 use tests::eventually;
@@ -48,10 +47,10 @@ fn a_late_acknowledgement_of_a_batch_does_not_crash_the_coordinator() {
 
 /// One node is ten days ahead, one ten days behind. Nothing is tried again: what a client tried twice is
 /// as new as the clocks of both nodes say.
-#[test]
+#[test(needs(PRELOAD))]
 fn the_last_acknowledged_put_wins_however_wrong_the_clocks_of_the_nodes_are() {
     let mut cluster = Cluster::start(3);
-    let Some(shim) = Shim::build(cluster.dir()) else { return };
+    let shim = Shim::build(cluster.dir());
     create(&cluster);
     for (node, days) in cluster.nodes.iter_mut().zip([10, -10, 0]) {
         assert!(node.stop().success());

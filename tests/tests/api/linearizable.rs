@@ -1,5 +1,4 @@
-//! Linearizable keyspaces: real processes, under load and with nodes that die.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+//! Linearizable keyspaces under load and node failures.
 
 use proto::client::Client;
 use proto::dial::Dial;
@@ -8,12 +7,12 @@ use rustix::process::Signal;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
-use tests::check::one_order::{Step, one_order};
-use tests::dabble::dabble;
+use tests::check::linearizability::{Step, one_order};
 use tests::eventually;
 use tests::faults::Shim;
 use tests::http::ask;
 use tests::process::{Cluster, ok, run, text};
+use tests::register_client::run_client;
 use tests::rng::{Rng, seed_of_run};
 use tests::topology::{add, change, code, json, remove, wait_until_done};
 use tonic::Status;
@@ -255,11 +254,11 @@ fn each_key_has_one_order(
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let working = scope.spawn(move || {
             let began = Instant::now();
-            let dabbling = (1..=clients).map(|who| {
+            let workers = (1..=clients).map(|who| {
                 let way = (dial.clone(), nodes.clone());
-                dabble((who, keys), way, Rng::new(seed ^ who), began, (is_over, done))
+                run_client((who, keys), way, Rng::new(seed ^ who), began, (is_over, done))
             });
-            runtime.block_on(futures_util::future::join_all(dabbling))
+            runtime.block_on(futures_util::future::join_all(workers))
         });
         what_happens(cluster, done);
         is_over.store(true, Ordering::Relaxed);
@@ -420,10 +419,10 @@ fn a_majority_that_may_live_on_elsewhere_is_not_replaced_unawares() {
     assert!(replaced.status.success(), "{}", text(&replaced.stderr));
 }
 
-#[test]
+#[test(needs(PRELOAD))]
 fn the_clocks_of_the_nodes_are_days_off() {
     let mut cluster = start(3);
-    let Some(shim) = Shim::build(cluster.dir()) else { return };
+    let shim = Shim::build(cluster.dir());
     for (node, days) in cluster.nodes.iter_mut().zip([0, 10, -10]) {
         assert!(node.stop().success());
         node.env = shim.clock_ahead(days);
@@ -498,12 +497,12 @@ fn only_the_add_that_creates_a_counter_sets_its_expiry() {
     }
 }
 
-#[test]
+#[test(needs(PRELOAD))]
 fn a_busy_counter_expires_but_never_early_whatever_the_clocks_say() {
     const TTL: Duration = Duration::from_secs(2);
     let mut cluster = start(3);
     ok(cluster.kvctl(&["keyspaces", "create", "limits", "--mode=linearizable", "--ttl=2s"]));
-    let Some(shim) = Shim::build(cluster.dir()) else { return };
+    let shim = Shim::build(cluster.dir());
     for (node, days) in cluster.nodes.iter_mut().zip([0, 10, -10]) {
         assert!(node.stop().success());
         node.env = shim.clock_ahead(days);

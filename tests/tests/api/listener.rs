@@ -1,5 +1,4 @@
 //! Behavior that the listener guarantees on every path, tested on real processes.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use prost::Message;
 use proto::v1::PutRequest;
@@ -12,7 +11,7 @@ use std::time::Duration;
 use tests::eventually;
 use tests::http::{Answer, ask, connect, say};
 use tests::process::{Cluster, free_address};
-use tests::wire::frame;
+use tests::siege::frame;
 
 const KEY: &str = "/v1/kv/default/k";
 

@@ -1,5 +1,4 @@
 //! What Prometheus is told, and that the docs, the alerts and the dashboard speak of nothing else.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
@@ -8,6 +7,7 @@ use std::process::Command;
 use tests::PATIENCE;
 use tests::http::ask;
 use tests::process::{Cluster, free_address, ok, text};
+use tests::requirements::{Requirement, optional_tool};
 use tests::sources::{read, root};
 
 /// Samples by name and labels, as they are written.
@@ -102,12 +102,14 @@ fn docs_alerts_and_dashboard_name_what_there_is() {
             &used - &documented
         );
     }
-    if let Ok(checked) = Command::new("promtool")
-        .arg("check")
-        .arg("rules")
-        .arg(root().join("kvd/packaging/monitoring/alerts.yml"))
-        .output()
-    {
-        assert!(checked.status.success(), "{}", text(&checked.stderr));
-    }
+}
+
+const PROMTOOL: Requirement =
+    Requirement { name: "Prometheus", probe: || optional_tool("promtool") };
+
+#[test(needs(PROMTOOL))]
+fn prometheus_accepts_the_alert_rules() {
+    let rules = root().join("kvd/packaging/monitoring/alerts.yml");
+    let checked = Command::new("promtool").args(["check", "rules"]).arg(rules).output().unwrap();
+    assert!(checked.status.success(), "{}", text(&checked.stderr));
 }

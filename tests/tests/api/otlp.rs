@@ -1,9 +1,6 @@
-//! Of a request that its client has recorded, an OpenTelemetry collector is told what each node did. Needs a `kvd` that is
-//! built with the feature `otlp`; another says that it is not, and nothing is tried.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+//! Export of spans to an OpenTelemetry collector, which needs the `otlp` feature.
 
 use std::convert::Infallible;
-use std::io::Write;
 use std::net::TcpListener;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
@@ -11,6 +8,7 @@ use std::time::{Duration, Instant};
 use tests::eventually;
 use tests::http::ask;
 use tests::process::Cluster;
+use tests::requirements::{Requirement, Unmet};
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Service, http};
@@ -87,24 +85,33 @@ impl UnaryService<Export> for Collector {
     }
 }
 
-/// Three nodes that are to tell a collector there; nothing if they cannot.
-fn cluster(collector: &TcpListener) -> Option<Cluster> {
+/// `KVD_OTLP` makes a build without the feature a failure.
+const OTLP: Requirement = Requirement {
+    name: "the otlp feature",
+    probe: || {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        if exports_spans(&cluster(1, &listener)) {
+            return Ok(());
+        }
+        assert!(std::env::var_os("KVD_OTLP").is_none(), "kvd is built without the otlp feature");
+        Err(Unmet::because("build with --features kvd/otlp"))
+    },
+};
+
+fn cluster(nodes: usize, collector: &TcpListener) -> Cluster {
     let address = format!("http://{}", collector.local_addr().unwrap());
-    let cluster = Cluster::start_with(3, |node| {
+    Cluster::start_with(nodes, |node| {
         node.env.push(("OTEL_EXPORTER_OTLP_ENDPOINT", address.clone()));
         node.env.push(("OTEL_BSP_SCHEDULE_DELAY", "50".to_owned()));
-    });
-    let is_built_so = eventually("the node says where spans go", || {
+    })
+}
+
+fn exports_spans(cluster: &Cluster) -> bool {
+    eventually("the node to log whether it exports spans", || {
         let log = cluster.nodes[0].log();
-        let goes_nowhere = log.contains("spans go nowhere");
-        (goes_nowhere || log.contains("spans go to the collector")).then_some(!goes_nowhere)
-    });
-    if !is_built_so {
-        assert!(std::env::var_os("KVD_OTLP").is_none(), "kvd is built without the feature otlp");
-        // Past the harness, which hides what a passing test prints. Nobody may be reading.
-        let _ = writeln!(std::io::stderr(), "no spans are tried: kvd is built without otlp");
-    }
-    is_built_so.then_some(cluster)
+        let is_disabled = log.contains("built without the feature otlp");
+        (is_disabled || log.contains("spans go to the collector")).then_some(!is_disabled)
+    })
 }
 
 fn put(cluster: &Cluster, key: &str, flags: &str) {
@@ -114,10 +121,11 @@ fn put(cluster: &Cluster, key: &str, flags: &str) {
     assert_eq!(ask(node, ("PUT", &path), &[("traceparent", &traced)], b"v").status, 204);
 }
 
-#[test]
+#[test(needs(OTLP))]
 fn a_collector_is_told_of_the_node_that_was_asked_and_of_replicas_under_it() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let Some(cluster) = cluster(&listener) else { return };
+    let cluster = cluster(3, &listener);
+    assert!(exports_spans(&cluster));
     let collector = Collector::default();
     let told = Arc::clone(&collector.0);
     listener.set_nonblocking(true).unwrap();
@@ -148,11 +156,12 @@ fn a_collector_is_told_of_the_node_that_was_asked_and_of_replicas_under_it() {
     assert!(others.all(|span| span.under == asked.id), "{spans:?}");
 }
 
-#[test]
+#[test(needs(OTLP))]
 fn a_collector_that_hangs_delays_no_request() {
     // It is connected to, and says nothing.
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let Some(cluster) = cluster(&listener) else { return };
+    let cluster = cluster(3, &listener);
+    assert!(exports_spans(&cluster));
     let begun = Instant::now();
     (0..100).for_each(|number| put(&cluster, &format!("k{number}"), "01"));
     // One try to send spans takes as long.

@@ -1,19 +1,18 @@
-//! Other languages need nothing of ours but the contract: a client of grpcio and `proto/*.proto`.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+//! A Python client that uses only grpcio and `proto/*.proto`.
 
 use std::path::Path;
 use std::process::Command;
-use tests::faults::need_module;
 use tests::process::{Cluster, text};
+use tests::requirements::python;
 
-#[test]
+#[test(needs(PYTHON_GRPC))]
 fn a_python_client_puts_gets_sees_siblings_and_deletes_over_tls() {
-    let Some(python) = need_module(&["grpc", "grpc_tools"]) else { return };
+    let python = python();
     let cluster = Cluster::secured_with(3, |_| {});
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let files = &cluster.files;
     let ran = Command::new(python)
-        .arg(root.join("tests/python_client.py"))
+        .arg(root.join("tests/api/python_client.py"))
         .arg(root.join("../proto"))
         .arg(&cluster.nodes[0].address)
         .args([&files.ca, &files.cert, &files.key].map(|file| file.clone().unwrap()))

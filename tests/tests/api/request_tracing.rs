@@ -1,5 +1,4 @@
-//! Requests can be followed: by the trace of their client, and slow ones by what the log says of them.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+//! Trace context propagation and the slow request log.
 
 use proto::v1::GetRequest;
 use rustix::process::Signal;

@@ -1,5 +1,4 @@
 //! Additions and conditional writes that are sent again: real processes, over HTTP.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use rustix::process::Signal;
 use std::io::Write;

@@ -1,5 +1,4 @@
 //! `kvctl sadd`, `srem` and `smembers`: real processes.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use tests::eventually;
 use tests::process::{Cluster, ok, run, text};

@@ -1,6 +1,5 @@
 //! TLS on real processes: what is refused, and that both sides say why; certificates that are
 //! replaced under load; who may do what.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use proto::client::Client;
 use proto::dial::Dial;

@@ -1,5 +1,4 @@
-//! Replicas that missed writes, and come to hold them though nobody reads: real clusters.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+//! Anti-entropy: replicas receive the writes that they missed, without read repair.
 
 use proto::v1::ReadCopyRequest;
 use serde_json::Value;
@@ -166,17 +165,14 @@ fn repair_can_be_off_and_asked_for() {
     assert!(all_alike(&cluster, "default", "k"));
 }
 
-#[test]
-#[cfg(target_os = "linux")]
+#[test(needs(STRACE))]
 fn a_round_waits_for_a_peer_whose_checkpoint_takes_longer_than_a_call_may() {
     let cluster =
         Cluster::start_with(2, |node| node.env = vec![("KVD_REPAIR_EVERY", "off".into())]);
     cluster.wait_until_up(0, &["n1", "n2"]);
     let (pid, file) =
         (cluster.nodes[1].pid(), cluster.nodes[1].data_dir.join("store/shard-0.redb"));
-    let Some(_slow) = tests::faults::Failing::hangs_once(pid, "fdatasync", 35, &file) else {
-        return;
-    };
+    let _slow = tests::faults::Failing::hangs_once(pid, "fdatasync", 35, &file);
     ok(cluster.kvctl(&["put", "key", "value", "--w", "2"]));
     ok(cluster.kvctl(&["repair", "start", "--node", "n1"]));
     let (_, pair) = eventually("the round to end", || {

@@ -1,5 +1,4 @@
-//! What nodes do in the background does not get in the way of requests: each has a link of its own.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+//! Background transfers use their own connections and do not delay requests.
 
 use proto::v1::{GetRequest, PutRequest};
 use std::io::{Read, Write};

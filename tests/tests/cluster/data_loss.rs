@@ -1,5 +1,4 @@
-//! Nodes that lost data, and count in no get until they are level: real clusters.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+//! A node that lost data does not count toward read quorums until it has caught up.
 
 use proto::v1::PutRequest;
 use rustix::process::Signal;

@@ -1,6 +1,4 @@
-//! Always writable: what is written while nodes are down reaches them when they are back, without
-//! anybody reading it.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+//! Hinted handoff: writes reach a node that was down, without read repair.
 
 use futures_util::future::join_all;
 use proto::v1::{GetClusterRequest, LocateRequest, PutRequest};

@@ -1,5 +1,4 @@
 //! Which start of a node goes on with its last life: real processes, real directories.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::path::Path;
 use tests::eventually;

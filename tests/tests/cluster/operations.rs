@@ -1,6 +1,4 @@
-//! What an operator asks before a change, and what comes of those that give nodes up: real processes,
-//! and `kvctl` as a script runs it.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+//! Safety checks, forced removals and rolling restarts, as an operator performs them.
 
 use proto::token::Token;
 use proto::v1::{EventsRequest, GetLayoutRequest, LayoutView, NodeEvents};

@@ -1,5 +1,4 @@
-//! A partition of many pages goes from one node to another, and either is killed between two of them.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+//! A partition transfer whose source or target is killed between two pages.
 
 use proto::client::Client;
 use proto::token::Token;

@@ -1,5 +1,4 @@
-//! The cluster changes while it serves: real processes, and clients that write and read throughout.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+//! Adding, removing, replacing and reweighting nodes under load.
 
 use proto::client::Client;
 use proto::v1::{GetClusterRequest, GetLayoutRequest, LayoutView, OpState, OpsAction};
@@ -279,7 +278,7 @@ fn a_node_started_elsewhere_is_where_it_says() {
     });
 }
 
-#[test]
+#[test(needs(NETWORK))]
 fn the_network_is_cut_while_copies_move() {
     net::within(|net| {
         let scenario = Scenario::on(net.cluster_with(5, prepare), |options| options);
@@ -294,7 +293,7 @@ fn the_network_is_cut_while_copies_move() {
     });
 }
 
-#[test]
+#[test(needs(NETWORK))]
 fn plans_applied_on_both_sides_of_a_cut_both_take_effect() {
     net::within(|net| {
         let scenario = Scenario::on(net.cluster_with(5, prepare), |options| options);

@@ -1,5 +1,4 @@
-//! Real clusters of three and five: put, get, kill a node, keep going.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+//! Reads and writes on clusters of three and five nodes, also while nodes are down.
 
 use bytes::Bytes;
 use proto::error::detail;

@@ -1,5 +1,4 @@
-//! Tombstones that go, and those that must stay: real clusters.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+//! Tombstone garbage collection.
 
 use serde_json::Value;
 use tests::eventually;

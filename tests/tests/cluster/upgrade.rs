@@ -1,6 +1,5 @@
 //! Mixed clusters. `KVD_OLD` names the `kvd` of a release, which `.ci/release` builds, and `KVD_OLD_LEVEL` its
 //! protocol level (default 2). Without them, `--protocol-level-max` stands in for an older build.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use prost::Message;
 use prost_types::field_descriptor_proto::{Label, Type};
@@ -8,25 +7,23 @@ use prost_types::{DescriptorProto, EnumDescriptorProto, FileDescriptorSet};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io::Write;
 use std::net::TcpStream;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use tests::http::ask;
 use tests::load::{Load, Options, Summary};
 use tests::process::{Cluster, Kvctl, Node, binary, ok, run, text};
+use tests::requirements::{Requirement, Unmet, old_release};
 use tests::topology::{exits, json};
 use tests::{check, eventually};
 
-/// The `kvd` of the last release.
-fn released() -> Option<PathBuf> {
-    let named = std::env::var_os("KVD_OLD").filter(|path| !path.is_empty());
-    if named.is_none() {
-        // Past the harness, which hides what a passing test prints. Nobody may be reading.
-        let _ = writeln!(std::io::stderr(), "no upgrade is tried: KVD_OLD names no kvd");
-    }
-    named.map(PathBuf::from)
-}
+/// Level 1 has neither counters nor TTLs.
+const LEVEL_2: Requirement = Requirement {
+    name: "a release with counters",
+    probe: || {
+        (released_level() >= 2).then_some(()).ok_or_else(|| Unmet::because("KVD_OLD_LEVEL is 1"))
+    },
+};
 
 /// The protocol level of the release in `KVD_OLD`.
 fn released_level() -> u64 {
@@ -109,9 +106,9 @@ fn wait_until_it_listens(node: &Node) {
     eventually("the node to listen", || listens().then_some(()));
 }
 
-#[test]
+#[test(needs(OLD_RELEASE))]
 fn nodes_are_upgraded_one_by_one_and_no_request_fails() {
-    let (Some(old), new) = (released(), binary("kvd")) else { return };
+    let (old, new) = (old_release(), binary("kvd"));
     for order in [[0, 1, 2], [2, 0, 1]] {
         let mut mixed = Mixed::start([&old; 3], 0);
         let options = Options { per_second: Some(200), keys: 100, ..Options::default() };
@@ -144,9 +141,9 @@ fn nodes_are_upgraded_one_by_one_and_no_request_fails() {
     }
 }
 
-#[test]
+#[test(needs(OLD_RELEASE))]
 fn nodes_of_both_releases_make_a_cluster_whichever_is_asked() {
-    let (Some(old), new) = (released(), binary("kvd")) else { return };
+    let (old, new) = (old_release(), binary("kvd"));
     for first in 0..3 {
         let mixed = Mixed::start([&old, &new, &new], first);
         ok(mixed.kvctl(&["put", "k", "v", "--w", "3"]));
@@ -312,9 +309,9 @@ fn an_active_level_is_followed_by_the_next() {
     upgrade_with_rollbacks(Build::Held(3));
 }
 
-#[test]
+#[test(needs(OLD_RELEASE))]
 fn a_release_is_supported_until_the_next_level_is_active() {
-    let Some(old) = released() else { return };
+    let old = old_release();
     if released_level() >= 2 {
         return upgrade_with_rollbacks(Build::Released(&old));
     }
@@ -484,12 +481,9 @@ fn counters_touches_and_contexts_survive_the_activation_of_level_4() {
     upgrade_counters_touches_and_contexts(Build::Held(3));
 }
 
-#[test]
+#[test(needs(OLD_RELEASE, LEVEL_2))]
 fn counters_touches_and_contexts_of_a_release_survive_an_upgrade() {
-    // Level 1 has neither counters nor TTLs.
-    if let Some(old) = released().filter(|_| released_level() >= 2) {
-        upgrade_counters_touches_and_contexts(Build::Released(&old));
-    }
+    upgrade_counters_touches_and_contexts(Build::Released(&old_release()));
 }
 
 // === stored data ===
@@ -568,7 +562,7 @@ fn all_that_was_released_of_the_contract_is_still_there() {
             }
         }
     }
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/upgrade/contract.txt");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/upgrade/contract.txt");
     let released = fs::read_to_string(path).unwrap();
     assert!(released.lines().count() > 800);
     // A number that is reserved means nothing any more, and never anything else.

@@ -153,7 +153,7 @@ fn every_alarm_has_an_entry() {
 
 #[test]
 fn commands_in_the_docs_are_run_or_at_least_parsed() {
-    // Their grammar is in `text` blocks; of examples, which have a prompt, `said.rs` finds every one.
+    // Their grammar is in `text` blocks; of examples, which have a prompt, `documented_commands.rs` finds every one.
     const OF_GRAMMAR: [&str; 2] = ["docs/kvctl.md", "docs/kvtop.md"];
     const PROGRAMS: [&str; 5] = ["$ ", "cargo ", "kvctl ", "kvd ", "kvtop "];
     let mut wrong = Vec::new();
@@ -162,7 +162,7 @@ fn commands_in_the_docs_are_run_or_at_least_parsed() {
         for (language, lines) in readme::blocks(&text) {
             let is_command = |line: &&&str| PROGRAMS.iter().any(|word| line.starts_with(word));
             match language {
-                "console" => {} // run by tests/tests/readme.rs
+                "console" => {} // run by docs/examples.rs
                 "sh" => {
                     let script = lines.join("\n");
                     let parsed = Command::new("bash").args(["-n", "-c", &script]).output().unwrap();
@@ -367,7 +367,7 @@ fn missing_of_cargo(path: &str, line: &str) -> Vec<String> {
     let words: Vec<&str> = command.split_whitespace().collect();
     let is_missing = |pair: &&[&str]| {
         let folder = match pair[0] {
-            "-p" => return !MEMBERS.contains(&pair[1]),
+            "-p" => return !MEMBERS.contains(&pair[1]) && pair[1] != "benchmarks",
             "--bin" => return !["kvctl", "kvd", "kvtop"].contains(&pair[1]),
             "--test" => "tests",
             "--bench" => "benches",
@@ -377,7 +377,7 @@ fn missing_of_cargo(path: &str, line: &str) -> Vec<String> {
             let path = root().join(format!("{member}/{folder}/{}", pair[1]));
             path.with_extension("rs").exists() || path.join("main.rs").exists()
         };
-        !MEMBERS.iter().any(is_there)
+        !MEMBERS.iter().chain(&["tests/benchmarks"]).any(is_there)
     };
     let missing = words.windows(2).filter(|_| words.contains(&"cargo")).filter(is_missing);
     missing.map(|pair| format!("{path}: no {} in `{line}`", pair.join(" "))).collect()

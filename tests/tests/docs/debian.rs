@@ -1,12 +1,10 @@
 //! The Debian packages, made of the binaries at hand: installed, run, upgraded, removed and purged, on a copy of
 //! this machine's files that only the test sees, and in a network of its own. Both are gone when it ends.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-use std::io::Write;
 use std::path::Path;
-use std::process::{Command, Stdio};
-use tests::faults::need;
+use std::process::{Command, Output, Stdio};
 use tests::process::{binary, text};
+use tests::requirements::{Requirement, Unmet, root, tools};
 
 /// What it takes to see the machine's files and write none of them. Everything started in here ends with it.
 const APART: [&str; 6] = ["--mount", "--net", "--pid", "--fork", "--kill-child", "--"];
@@ -23,7 +21,6 @@ mount -t tmpfs none "$root/run"   # no systemd: its part is done by hand
 mount --rbind /dev "$root/dev"
 mount --bind "$2" "$root/mnt"
 ip link set lo up
-echo ready
 exec chroot "$root" bash -exc "$3"
 "#;
 
@@ -67,23 +64,35 @@ test -d /var/lib/kvd/store
 rm -r /var/lib/kvd && deluser --system kvd
 "#;
 
-/// Says why the test does nothing, past the harness, which hides what a passing test prints.
-fn skip(why: &str) {
-    let _ = writeln!(std::io::stderr(), "packages are not tried: {}", why.trim()); // nobody may be reading
+const INSTALLATION: Requirement = Requirement {
+    name: "an overlay of the root file system",
+    probe: || {
+        root()?;
+        tools(&["dpkg-deb", "objdump", "adduser", "unshare", "ip"])?;
+        let empty = tempfile::tempdir().unwrap();
+        let output = run_isolated("true", empty.path());
+        if output.status.success() {
+            return Ok(());
+        }
+        let error = text(&output.stderr);
+        let is_refused =
+            ["ermission", "not permitted", "overlay"].iter().any(|it| error.contains(it));
+        assert!(is_refused, "{error}");
+        Err(Unmet::because(error))
+    },
+};
+
+fn run_isolated(script: &str, packages: &Path) -> Output {
+    let mount_point = tempfile::tempdir().unwrap();
+    let mut unshare = Command::new("unshare");
+    unshare.args(APART).args(["bash", "-c", WITHIN, "bash"]).args([mount_point.path(), packages]);
+    unshare.arg(script).stdin(Stdio::null()).output().unwrap()
 }
 
-#[test]
+#[test(needs(INSTALLATION))]
 fn packages_are_installed_run_upgraded_and_removed_and_the_data_stays() {
-    let tools = ["dpkg-deb", "objdump", "adduser", "unshare", "ip"];
-    if tools.into_iter().try_for_each(need).is_none() {
-        return;
-    }
-    if !rustix::process::geteuid().is_root() {
-        return skip("only root installs any");
-    }
     let dir = tempfile::tempdir().unwrap();
-    let (apart, packages) = (dir.path().join("apart"), dir.path().join("packages"));
-    std::fs::create_dir(&apart).unwrap();
+    let packages = dir.path().join("packages");
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../kvd/packaging/debian/build");
     let binaries = binary("kvd");
     let mut build = Command::new(script);
@@ -93,13 +102,6 @@ fn packages_are_installed_run_upgraded_and_removed_and_the_data_stays() {
     let built = built.unwrap();
     assert!(built.status.success(), "{}", text(&built.stderr));
 
-    let mut life = Command::new("unshare");
-    life.args(APART).args(["bash", "-c", WITHIN, "bash"]).args([&apart, &packages]).arg(LIFE);
-    let life = life.stdin(Stdio::null()).output().unwrap();
-    let (said, trace) = (text(&life.stdout), text(&life.stderr));
-    if !said.starts_with("ready") {
-        assert!(trace.contains("ermi") || trace.contains("overlay"), "{trace}"); // permission, not permitted
-        return skip(&trace);
-    }
-    assert!(life.status.success(), "{said}\n{trace}");
+    let output = run_isolated(LIFE, &packages);
+    assert!(output.status.success(), "{}\n{}", text(&output.stdout), text(&output.stderr));
 }

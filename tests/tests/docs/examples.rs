@@ -1,13 +1,11 @@
-//! Every command that the docs show with what it prints, run as written against a cluster that
-//! `kvd dev` starts; and `kvd dev` itself.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+//! Runs the examples in the documentation against `kvd dev`, and tests `kvd dev` itself.
 
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use tests::faults::need_module;
-use tests::process::{binary, free_address};
+use tests::process::{binary, free_ports};
+use tests::requirements::{CURL, Requirement, optional_tool, python};
 use tests::{eventually, readme};
 
 /// `kvd dev`, interrupted when dropped: its nodes stop with it.
@@ -73,7 +71,7 @@ impl Drop for ByHand {
 }
 
 fn base_port() -> String {
-    free_address().rsplit_once(':').unwrap().1.to_owned()
+    free_ports(4).to_string()
 }
 
 /// A shell in `dir` that finds our binaries and reaches the cluster at `port`.
@@ -106,12 +104,12 @@ fn page(path: &str) -> String {
     fs::read_to_string(root().join(path)).unwrap()
 }
 
-#[test]
+#[test(needs(CURL))]
 fn every_command_of_the_readme_prints_what_it_says() {
     run("README.md");
 }
 
-#[test]
+#[test(needs(CURL))]
 fn every_command_for_applications_prints_what_it_says() {
     run("docs/applications.md");
 }
@@ -122,8 +120,26 @@ fn says(program: &[&str], print: &str, comment: &str) -> Vec<String> {
     lines.map(|line| line.rsplit_once(comment).unwrap().1.to_owned()).collect()
 }
 
-#[test]
-fn the_programs_for_applications_print_what_they_say() {
+const NODE_JS: Requirement = Requirement { name: "Node.js", probe: || optional_tool("node") };
+const GO: Requirement = Requirement { name: "Go", probe: || optional_tool("go") };
+
+#[test(needs(PYTHON))]
+fn the_python_programs_print_what_they_say() {
+    run_programs("python", "it.py", &[&python()], ("print(", "# "));
+}
+
+#[test(needs(NODE_JS))]
+fn the_javascript_program_prints_what_it_says() {
+    run_programs("javascript", "it.js", &["node"], ("console.log(", "// "));
+}
+
+#[test(needs(GO))]
+fn the_go_program_prints_what_it_says() {
+    run_programs("go", "it.go", &["go", "run"], ("fmt.Println(", "// "));
+}
+
+/// Runs the HTTP clients in docs/applications.md that are written in one language.
+fn run_programs(language: &str, file: &str, run: &[&str], (print, comment): (&str, &str)) {
     let text = page("docs/applications.md");
     let dir = tempfile::tempdir().unwrap();
     let port = base_port();
@@ -132,13 +148,10 @@ fn the_programs_for_applications_print_what_they_say() {
         shell(dir.path(), &port, &format!("kvctl keyspaces create {keyspace}"));
     }
     let mut ran = 0;
-    for (language, program) in readme::blocks(&text) {
-        let (file, run, print, comment) = match language {
-            "python" if !program[0].contains("grpc") => ("it.py", &["python3"][..], "print(", "# "),
-            "javascript" => ("it.js", &["node"][..], "console.log(", "// "),
-            "go" => ("it.go", &["go", "run"][..], "fmt.Println(", "// "),
-            _ => continue,
-        };
+    for (block_language, program) in readme::blocks(&text) {
+        if block_language != language || program[0].contains("grpc") {
+            continue;
+        }
         let mut source = program.join("\n");
         for at in (0..3).rev() {
             let here = (port.parse::<u16>().unwrap() + at).to_string();
@@ -151,10 +164,7 @@ fn the_programs_for_applications_print_what_they_say() {
         // The last program is run twice: a node dies in between.
         for node_to_die in [Some("n2"), None] {
             let output = Command::new(run[0]).args(&run[1..]).arg(file).current_dir(&dir).output();
-            let Ok(output) = output else {
-                eprintln!("{} is not on this machine: {language} is not run", run[0]);
-                break;
-            };
+            let output = output.unwrap();
             let printed = String::from_utf8_lossy(&output.stdout);
             let error = String::from_utf8_lossy(&output.stderr);
             let said = says(&program, print, comment);
@@ -168,7 +178,7 @@ fn the_programs_for_applications_print_what_they_say() {
             }
         }
     }
-    assert!(ran > 0, "no language is on this machine");
+    assert!(ran > 0, "the page has no {language} program");
 }
 
 #[test]
@@ -200,6 +210,9 @@ fn every_page_with_commands_to_run_is_run() {
 fn run(path: &str) {
     let steps = readme::steps(&page(path));
     assert!(!steps.is_empty(), "{path} has no commands");
+    if steps.iter().any(|step| step.command.contains("curl ")) {
+        CURL.assert_declared();
+    }
     let dir = tempfile::tempdir().unwrap();
     // In a terminal it shows no progress of what is so short.
     fs::write(dir.path().join(".curlrc"), "silent\nshow-error\n").unwrap();
@@ -238,9 +251,9 @@ fn run(path: &str) {
     }
 }
 
-#[test]
+#[test(needs(PYTHON_GRPC))]
 fn the_grpc_client_prints_what_it_says() {
-    let Some(python) = need_module(&["grpc", "grpc_tools"]) else { return };
+    let python = python();
     let text = page("docs/applications.md");
     let blocks = readme::blocks(&text);
     let is_it = |(language, program): &&(&str, Vec<&str>)| {

@@ -1,5 +1,4 @@
 //! The examples in kvctl's help are commands that work as typed: real processes.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

@@ -2,7 +2,6 @@
 //!
 //! The model: one key on three replicas that hold dotted sets, quorums of two, messages that are
 //! late or lost, nodes that go silent, writes that are tried twice. A seed decides all of it.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::collections::{BTreeMap, BTreeSet};
 use tests::check::{self, c4};

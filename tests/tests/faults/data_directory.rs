@@ -1,5 +1,4 @@
-//! What a node does when its disk is not what it was: real files of real processes.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+//! Corrupt, missing and modified files in the data directory.
 
 use proto::client::Client;
 use proto::v1::{DeleteRequest, GetReply, GetRequest, PutRequest};

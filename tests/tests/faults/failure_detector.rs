@@ -1,5 +1,4 @@
-//! Who is up, in everybody's opinion: nodes that die, are paused, or cannot reach each other.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+//! Failure detection for nodes that crash, pause or cannot reach each other.
 
 use proto::v1::{ClusterView, GetClusterRequest, NodeState, PutRequest};
 use rustix::process::Signal;
@@ -182,7 +181,7 @@ fn a_paused_node_is_down_for_everybody_in_5_s_and_up_again_once_it_goes_on() {
     });
 }
 
-#[test]
+#[test(needs(NETWORK))]
 fn a_node_that_only_one_other_cannot_reach_stays_up_and_writes_go_on() {
     net::within(|net| {
         let cluster = net.cluster(3);
@@ -219,7 +218,7 @@ fn a_node_that_only_one_other_cannot_reach_stays_up_and_writes_go_on() {
     });
 }
 
-#[test]
+#[test(needs(NETWORK))]
 fn a_node_that_the_last_witness_vouched_for_goes_down_with_it() {
     net::within(|net| {
         let mut cluster = net.cluster(3);
@@ -240,7 +239,7 @@ fn a_node_that_the_last_witness_vouched_for_goes_down_with_it() {
     });
 }
 
-#[test]
+#[test(needs(NETWORK))]
 fn a_network_that_loses_a_fifth_of_all_packets_brings_nobody_down() {
     net::within(|net| {
         let cluster = net.cluster(3);
@@ -262,7 +261,7 @@ fn a_network_that_loses_a_fifth_of_all_packets_brings_nobody_down() {
     });
 }
 
-#[test]
+#[test(needs(NETWORK))]
 fn two_halves_that_took_each_other_for_dead_are_whole_again_soon_after_they_meet() {
     net::within(|net| {
         let cluster = net.cluster(4);
@@ -297,7 +296,7 @@ fn two_halves_that_took_each_other_for_dead_are_whole_again_soon_after_they_meet
     });
 }
 
-#[test]
+#[test(needs(NETWORK))]
 fn of_two_nodes_each_goes_by_what_it_sees_itself() {
     net::within(|net| {
         let cluster = net.cluster(2);

@@ -1,5 +1,4 @@
 //! Real clusters under load and faults, judged by the checkers.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::path::Path;
 use tests::check;
@@ -85,7 +84,7 @@ fn a_keyspace_that_promises_less_is_caught_by_c2_and_still_loses_nothing() {
     assert!(!check::c2::regular(&history).is_empty(), "R + W = 2 passed for regular");
 }
 
-/// `KVD_HISTORY=FILE cargo test -p tests --test histories -- --ignored --nocapture kept`
+/// `KVD_HISTORY=FILE cargo test --workspace --test suite -- --ignored --nocapture kept_history`
 #[test]
 #[ignore = "wants the file of a kept history in KVD_HISTORY"]
 fn a_kept_history_is_checked_again() {

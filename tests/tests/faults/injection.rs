@@ -1,8 +1,4 @@
-//! Real faults under real nodes: full disks, failing calls, torn writes, power cuts, wrong clocks.
-//! What each test needs of the machine is in docs/contributing.md; without it the test says so and
-//! does nothing.
-#![cfg(target_os = "linux")]
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+//! Injected faults: full disks, failing system calls, torn writes, power cuts and wrong clocks.
 
 use proto::error::detail;
 use proto::v1::{ErrorCode, GetRequest, Outcome, PutRequest};
@@ -36,11 +32,11 @@ fn assert_in_doubt(failed: &[Status], why: &str) {
     }
 }
 
-#[test]
+#[test(needs(TMPFS))]
 fn a_node_whose_disk_a_neighbour_fills_fails_in_words_and_keeps_every_acknowledged_write() {
     // The log itself meets the end of the disk, or a checkpoint does.
     for (write_buffer_mib, value_bytes) in [("32", 16 * 1024), ("1", 256 * 1024)] {
-        let Some(disk) = Mount::tmpfs(256) else { return };
+        let disk = Mount::tmpfs(256);
         let mut cluster = Cluster::start_with(1, |node| {
             node.data_dir = disk.path().join("data");
             node.env = vec![("KVD_WRITE_BUFFER_MIB", write_buffer_mib.into())];
@@ -79,9 +75,9 @@ fn a_node_whose_disk_a_neighbour_fills_fails_in_words_and_keeps_every_acknowledg
     }
 }
 
-#[test]
+#[test(needs(TMPFS))]
 fn puts_are_refused_before_the_disk_is_full_and_taken_again_once_there_is_room() {
-    let Some(disk) = Mount::tmpfs(256) else { return };
+    let disk = Mount::tmpfs(256);
     let cluster = Cluster::start_with(1, |node| {
         node.data_dir = disk.path().join("data");
         node.disk_full_percent = 95; // as it is unless somebody says otherwise
@@ -117,7 +113,7 @@ fn puts_are_refused_before_the_disk_is_full_and_taken_again_once_there_is_room()
     assert_eq!(ok(cluster.kvctl(&["get", "before"])), b"v");
 }
 
-#[test]
+#[test(needs(STRACE))]
 fn a_node_whose_syncs_or_writes_fail_stops_and_the_others_serve() {
     // The log, or a checkpoint, is what fails first.
     for (call, part) in
@@ -133,9 +129,7 @@ fn a_node_whose_syncs_or_writes_fail_stops_and_the_others_serve() {
         let store = cluster.nodes[1].data_dir.join("store");
         let file = part.map(|part| store.join(part));
         let file = file.as_deref();
-        let Some(failing) = Failing::calls(cluster.nodes[1].pid(), call, "EIO", file) else {
-            return;
-        };
+        let failing = Failing::calls(cluster.nodes[1].pid(), call, "EIO", file);
         // Who waits for the failing disk is told that the outcome is not known.
         if part.is_none() {
             let put = PutRequest {
@@ -165,7 +159,7 @@ fn a_node_whose_syncs_or_writes_fail_stops_and_the_others_serve() {
     }
 }
 
-#[test]
+#[test(needs(STRACE))]
 fn a_read_that_fails_is_never_taken_for_absence_and_stops_the_node() {
     let mut cluster = Cluster::start(3);
     let mut ledger = Ledger::new(1, 300 * 1024);
@@ -178,10 +172,7 @@ fn a_read_that_fails_is_never_taken_for_absence_and_stops_the_node() {
     cluster.wait_until_up(1, &["n1", "n2", "n3"]);
     cluster.wait_until_up(0, &["n1", "n2", "n3"]);
     let n2 = cluster.client(1);
-    let Some(failing) = Failing::calls(cluster.nodes[1].pid(), "pread64,preadv2", "EIO", None)
-    else {
-        return;
-    };
+    let failing = Failing::calls(cluster.nodes[1].pid(), "pread64,preadv2", "EIO", None);
     let mut answered = 0;
     for i in 0..50 {
         let get = |r| GetRequest { key: format!("w0-k{i}").into(), r, ..Default::default() };
@@ -206,7 +197,7 @@ fn a_read_that_fails_is_never_taken_for_absence_and_stops_the_node() {
     assert_nothing_lost(&cluster, 0, Some(3), &ledger);
 }
 
-#[test]
+#[test(needs(PRELOAD))]
 fn a_torn_write_at_any_point_loses_nothing_that_was_acknowledged() {
     // A segment of the log is filled by 4096 writes; then come its header and its groups. A shard
     // is written when it is opened, and then by checkpoints.
@@ -227,7 +218,7 @@ fn a_torn_write_at_any_point_loses_nothing_that_was_acknowledged() {
     let mut cluster = Cluster::start_with(1, |node| {
         node.env = vec![("KVD_WRITE_BUFFER_MIB", "1".into())];
     });
-    let Some(shim) = Shim::build(cluster.dir()) else { return };
+    let shim = Shim::build(cluster.dir());
     let mut ledger = Ledger::new(4, 8 * 1024);
     let failed = cluster.block_on(ledger.write(&cluster.client(0), None, 200));
     assert!(failed.is_empty(), "{failed:?}");
@@ -289,9 +280,9 @@ fn cut_power_after(writes: usize, cluster: &mut Cluster, disk: &Mount, ledger: &
     disk.power_on();
 }
 
-#[test]
+#[test(needs(LOOP_DEVICE))]
 fn a_power_cut_loses_nothing_that_was_acknowledged() {
-    let Some(disk) = Mount::disk(256) else { return };
+    let disk = Mount::disk(256);
     let mut cluster = on_a_disk(&disk);
     let mut ledger = Ledger::new(4, 8 * 1024);
     for writes in [20, 150, 700] {
@@ -302,11 +293,11 @@ fn a_power_cut_loses_nothing_that_was_acknowledged() {
 }
 
 /// The test above can fail: with a disk that lies about syncs, it does.
-#[test]
+#[test(needs(LOOP_DEVICE, PRELOAD))]
 fn a_power_cut_under_a_disk_that_lies_about_syncs_is_seen_to_lose_writes() {
-    let Some(disk) = Mount::disk(256) else { return };
+    let disk = Mount::disk(256);
     let mut cluster = on_a_disk(&disk);
-    let Some(shim) = Shim::build(cluster.dir()) else { return };
+    let shim = Shim::build(cluster.dir());
     assert!(cluster.nodes[0].stop().success());
     let sound = cluster.nodes[0].env.clone();
     cluster.nodes[0].env.extend(shim.lying_sync());
@@ -319,10 +310,10 @@ fn a_power_cut_under_a_disk_that_lies_about_syncs_is_seen_to_lose_writes() {
     assert!(!lost.is_empty(), "200 writes were acknowledged and none was synced, yet none is lost");
 }
 
-#[test]
+#[test(needs(PRELOAD))]
 fn puts_supersede_what_they_saw_however_wrong_the_clocks_of_the_nodes_are() {
     let mut cluster = Cluster::start(3);
-    let Some(shim) = Shim::build(cluster.dir()) else { return };
+    let shim = Shim::build(cluster.dir());
     let context = cluster.dir().join("context");
     let (context, seen) = (context.to_str().unwrap(), format!("@{}", context.display()));
     ok(cluster.kvctl(&["put", "k", "0", "--context-out", context]));

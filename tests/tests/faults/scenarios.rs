@@ -1,5 +1,4 @@
 //! What may happen to a cluster under load, and what must be so after it: real processes.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use rustix::process::Signal;
 use std::path::Path;
@@ -193,7 +192,7 @@ fn start_in(net: &Net, nodes: usize) -> Scenario {
     Scenario::on(net.cluster_with(nodes, tests::scenario::prepare), |options| options)
 }
 
-#[test]
+#[test(needs(NETWORK))]
 fn halves_are_cut_apart_and_both_take_writes() {
     net::within(|net| {
         let mut scenario = start_in(net, 4);
@@ -221,7 +220,7 @@ fn halves_are_cut_apart_and_both_take_writes() {
     });
 }
 
-#[test]
+#[test(needs(NETWORK))]
 fn what_one_node_sends_another_is_lost() {
     net::within(|net| {
         let scenario = start_in(net, 3);
@@ -233,7 +232,7 @@ fn what_one_node_sends_another_is_lost() {
     });
 }
 
-#[test]
+#[test(needs(NETWORK))]
 fn only_one_node_reaches_all_others() {
     net::within(|net| {
         let scenario = start_in(net, 5);
@@ -245,7 +244,7 @@ fn only_one_node_reaches_all_others() {
     });
 }
 
-#[test]
+#[test(needs(NETWORK))]
 fn a_fifth_of_all_packets_is_lost() {
     net::within(|net| {
         let scenario = start_in(net, 3);

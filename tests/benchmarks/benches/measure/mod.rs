@@ -1,7 +1,5 @@
 //! What the benchmarks share: keys, a fill, measuring in turns, quantiles, and a line about the machine.
 
-use crate::process::{Cluster, binary, ok};
-use crate::random_bytes;
 use bytes::Bytes;
 use proto::client::Client;
 use proto::v1::PutRequest;
@@ -13,6 +11,10 @@ use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
+use tests::process::{Cluster, binary, ok};
+use tests::random_bytes;
+
+pub use tests::process::memory_kib;
 
 /// Puts of a fill that are under way at once.
 const FILL_AT_ONCE: usize = 64;
@@ -71,7 +73,7 @@ impl Used {
     /// If the operating system does not tell.
     pub fn by(cluster: &Cluster) -> Self {
         let mut sum = Self::default();
-        for pid in cluster.nodes.iter().map(crate::process::Node::pid) {
+        for pid in cluster.nodes.iter().map(tests::process::Node::pid) {
             let io = std::fs::read_to_string(format!("/proc/{pid}/io")).expect("it runs");
             let bytes = |name: &str| {
                 let bytes =
@@ -215,20 +217,6 @@ fn files(cluster: &Cluster, prefix: &str) -> impl Iterator<Item = File> {
 pub fn programs() -> Vec<PathBuf> {
     let beside = std::env::var_os("KVD_BENCH_BESIDE");
     [binary("kvd")].into_iter().chain(beside.iter().flat_map(std::env::split_paths)).collect()
-}
-
-/// What a process has of memory now, and the most it has had; KiB.
-///
-/// # Panics
-/// If it has ended.
-pub fn memory_kib(pid: u32) -> (u64, u64) {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("it runs");
-    let number = |name: &str| {
-        let line = status.lines().find_map(|line| line.strip_prefix(name));
-        let kib = line.and_then(|line| line.trim().trim_end_matches(" kB").trim().parse().ok());
-        kib.expect("a number of KiB")
-    };
-    (number("VmRSS:"), number("VmHWM:"))
 }
 
 /// In milliseconds, what a share `q` (0 to 1) of these did not exceed: microseconds, sorted. Not a

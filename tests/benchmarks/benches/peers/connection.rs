@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use proto::v1::{GetRequest, PutRequest};
-use tests::load::way::{Reply, Request, Way};
+use tests::load::transport::{Reply, Request, Way};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tonic::client::Grpc;

@@ -1,7 +1,7 @@
 //! kvd beside etcd and Redis Cluster, where these are installed: three servers each on this machine, 1 KiB values,
 //! the same closed loop in turn. Clients share a connection to each server where the protocol lets them (gRPC).
 //!
-//! `cargo build --profile dist --workspace --features kvd/jemalloc && cargo bench --profile dist -p tests --bench peers`
+//! `cargo build --profile dist --workspace --features kvd/jemalloc && cargo bench --profile dist -p benchmarks --bench peers`
 //!
 //! What is compared is not the same: kvd answers a put once two nodes of three have synced it, and a get by two;
 //! etcd likewise, in one order for all keys; Redis answers a put once a master has synced it and its replica has
@@ -14,14 +14,16 @@
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 mod connection;
+#[path = "../measure/mod.rs"]
+pub mod measure;
 mod servers;
 
 use bytes::Bytes;
 use connection::Connection;
+use measure::{cpu_us, machine, number_from_env, programs, quantile_ms, settle};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
-use tests::load::way::Way;
-use tests::measure::{cpu_us, machine, number_from_env, programs, quantile_ms, settle};
+use tests::load::transport::Way;
 use tests::process::{Cluster, Node, own_address};
 use tests::{eventually, random_bytes};
 

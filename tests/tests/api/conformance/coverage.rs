@@ -1,7 +1,7 @@
 //! The cells of the specification and the pairs of features that a run has not yet exercised.
 
-use crate::spec::Spec;
-use crate::step::{Keyspace, Kind, Op, Opt, Step, Transport, TtlPolicy};
+use super::spec::Spec;
+use super::step::{Keyspace, Kind, Op, Opt, Step, Transport, TtlPolicy};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

@@ -1,8 +1,8 @@
 //! Seeded generation of steps.
 
-use crate::coverage::Coverage;
-use crate::spec::Spec;
-use crate::step::{
+use super::coverage::Coverage;
+use super::spec::Spec;
+use super::step::{
     ForeignHeader, HOUR_MS, IdForm, KEYS, Keyspace, MAX_TTL_MS, Op, Opt, SHORT_TTL_MS, Setting,
     Step, Transport,
 };

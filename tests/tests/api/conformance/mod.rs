@@ -3,7 +3,6 @@
 //! - `sequential` compares whole responses with a reference model, one request at a time.
 //! - `faults` runs concurrent clients while nodes pause, lose links and restart, and checks their
 //!   histories.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod client;
 mod coverage;

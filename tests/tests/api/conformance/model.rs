@@ -3,9 +3,9 @@
 //! Where the specification leaves a choice, such as whether a tombstone has been collected yet, the
 //! model returns every permitted transition. The runner keeps those that match the cluster.
 
-use crate::request::{Action, Condition, Context, Request, Response, Seen, Status, Value, WriteId};
-use crate::spec::Spec;
-use crate::step::{
+use super::request::{Action, Condition, Context, Request, Response, Seen, Status, Value, WriteId};
+use super::spec::Spec;
+use super::step::{
     ForeignHeader, GC_AFTER_MS, Keyspace, Kind, MAX_TTL_MS, Op, SHORT_TTL_MS, Transport, TtlPolicy,
 };
 use bytes::Bytes;

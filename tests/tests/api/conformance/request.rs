@@ -1,6 +1,6 @@
 //! Requests and responses in a form that does not depend on the transport.
 
-use crate::step::{ForeignHeader, KEYS, Op, Opt, Transport};
+use super::step::{ForeignHeader, KEYS, Op, Opt, Transport};
 use bytes::Bytes;
 use std::collections::BTreeSet;
 

@@ -1,10 +1,10 @@
 //! Runs a sequence of steps against the cluster and the model, and shrinks one that fails.
 
-use crate::client::Clients;
-use crate::model::{Call, State};
-use crate::request::{Action, Condition, Context, Item, Request, Response, Status, key_name};
-use crate::spec::Spec;
-use crate::step::{
+use super::client::Clients;
+use super::model::{Call, State};
+use super::request::{Action, Condition, Context, Item, Request, Response, Status, key_name};
+use super::spec::Spec;
+use super::step::{
     HOUR_MS, IdForm, KEYS, Keyspace, Kind, Op, SHORT_TTL_MS, Setting, Step, Transport, TtlPolicy,
 };
 use bytes::Bytes;

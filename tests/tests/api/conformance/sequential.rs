@@ -1,12 +1,12 @@
 //! Random operation sequences on a healthy cluster. Workers run side by side, each in a keyspace that
 //! no other worker is using.
 
-use crate::client::Clients;
-use crate::coverage::Coverage;
-use crate::generator::Generator;
-use crate::runner::Runner;
-use crate::spec::Spec;
-use crate::step::{GC_AFTER_MS, Keyspace};
+use super::client::Clients;
+use super::coverage::Coverage;
+use super::generator::Generator;
+use super::runner::Runner;
+use super::spec::Spec;
+use super::step::{GC_AFTER_MS, Keyspace};
 use std::collections::VecDeque;
 use std::sync::Mutex;
 use tests::process::{Cluster, ok};
@@ -27,7 +27,7 @@ struct Progress {
 
 #[test]
 fn every_response_matches_the_reference_model() {
-    let operations = crate::run_size("KVD_CONFORMANCE_OPS", 10_000);
+    let operations = super::run_size("KVD_CONFORMANCE_OPS", 10_000);
     let (spec, keyspaces) = (Spec::read(), Keyspace::all());
     let gc_after = format!("{}s", GC_AFTER_MS / 1000);
     let cluster = Cluster::start_with(5, |node| node.env.push(("KVD_GC_AFTER", gc_after.clone())));

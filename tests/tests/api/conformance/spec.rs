@@ -1,6 +1,6 @@
 //! The two tables of docs/semantics.md, which decide what the model accepts.
 
-use crate::step::{Keyspace, Kind, Op, Opt, Transport};
+use super::step::{Keyspace, Kind, Op, Opt, Transport};
 use std::collections::BTreeMap;
 
 /// Cells by row and column name.

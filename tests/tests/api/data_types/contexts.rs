@@ -1,7 +1,7 @@
 //! Contexts and stored clocks stay small, and never at the cost of safety.
 
-use crate::fixture::{BLIND, Key, Reply, configure, create, kill_replicas, now_ms, ready, start};
-use crate::size;
+use super::fixture::{BLIND, Key, Reply, configure, create, kill_replicas, now_ms, ready, start};
+use super::size;
 use std::path::PathBuf;
 use tests::eventually;
 use tests::process::{Cluster, Node, ok};

@@ -1,6 +1,6 @@
 //! Counters and set members in siblings keyspaces.
 
-use crate::fixture::{
+use super::fixture::{
     BLIND, HOUR_MS, Key, LOCAL, create, heal, isolate_n3, kill_replicas, now_ms, start, start_in,
     ttl, wait_until_past,
 };
@@ -31,7 +31,7 @@ fn every_kind_of_read_shows_a_counter_as_one_sum() {
     assert_eq!(text(&ok(cluster.kvctl(&["siblings", "list", "-o", "name"]))), "");
 }
 
-#[test]
+#[test(needs(NETWORK))]
 fn an_add_sees_the_adds_from_across_a_cut_link() {
     tests::net::within(|net| {
         let cluster = start_in(net, 3);
@@ -43,7 +43,7 @@ fn an_add_sees_the_adds_from_across_a_cut_link() {
     });
 }
 
-#[test]
+#[test(needs(NETWORK))]
 fn an_add_sees_a_delete_from_across_a_cut_link() {
     tests::net::within(|net| {
         let cluster = start_in(net, 3);
@@ -160,7 +160,7 @@ fn adopted_values_expire_together_at_the_latest_expiry() {
     assert_eq!(key.add(1, 1, &[]).sum(), 32);
 }
 
-#[test]
+#[test(needs(NETWORK))]
 fn both_sides_of_a_partition_count_and_adopt_a_value_once() {
     tests::net::within(|net| {
         let cluster = start_in(net, 3);
@@ -227,7 +227,7 @@ fn fallbacks_keep_counting_while_all_replicas_are_down() {
     let key = Key::new(&cluster, "default", "n");
     assert_eq!(key.add(0, 1_000_000, &[]).sum(), 1_000_000);
     let (replicas, fallbacks) = kill_replicas(&mut cluster, &key);
-    let adds = crate::size(140, 10_000);
+    let adds = super::size(140, 10_000);
     for add in 0..adds {
         key.add(fallbacks[add % 2], 1, &[]).expect(200).expect_small_headers();
     }

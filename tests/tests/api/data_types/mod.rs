@@ -1,7 +1,6 @@
 //! Counters, set members, touches and causal contexts on real clusters, under races and faults.
 //!
 //! `KVD_FULL_SIZE=1` selects the sizes that `.ci/release` uses.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod contexts;
 mod counters;

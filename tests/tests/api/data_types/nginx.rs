@@ -7,8 +7,12 @@ use std::process::{Child, Command, Stdio};
 use tempfile::TempDir;
 use tests::eventually;
 use tests::process::{Cluster, free_address};
+use tests::requirements::{Requirement, tools};
 
 const PROGRAM: &str = "/usr/sbin/nginx";
+
+pub(crate) const NGINX: Requirement =
+    Requirement { name: "a load balancer", probe: || tools(&[PROGRAM]) };
 
 /// The user and group `nobody`.
 const NOBODY: u32 = 65534;
@@ -24,9 +28,8 @@ pub(crate) struct Nginx {
 }
 
 impl Nginx {
-    /// Reports a missing nginx as `tests::faults::need` does.
-    pub(crate) fn start(cluster: &Cluster) -> Option<Self> {
-        tests::faults::need(PROGRAM)?;
+    pub(crate) fn start(cluster: &Cluster) -> Self {
+        NGINX.assert_declared();
         let (prefix, address) = (TempDir::new().unwrap(), free_address());
         let servers: String =
             cluster.nodes.iter().map(|node| format!("server {}; ", node.address)).collect();
@@ -61,7 +64,7 @@ impl Nginx {
             assert!(nginx.child.try_wait().unwrap().is_none(), "nginx exited: {}", nginx.log());
             TcpStream::connect(&nginx.address).ok()
         });
-        Some(nginx)
+        nginx
     }
 
     pub(crate) fn log(&self) -> String {

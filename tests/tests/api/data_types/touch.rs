@@ -1,6 +1,6 @@
 //! A touch changes the expiry of a version and nothing else.
 
-use crate::fixture::{
+use super::fixture::{
     BLIND, HOUR_MS, Key, LOCAL, configure, create, heal, isolate_n3, now_ms, race, ready, start,
     start_in, ttl, wait_until_past,
 };
@@ -93,10 +93,10 @@ fn a_touch_keeps_the_version_and_may_shorten_its_life() {
     assert_eq!(key.touch(2, "1h").expect(409).0.json()["code"], "TOO_MANY_SIBLINGS");
 }
 
-#[test]
+#[test(needs(PRELOAD))]
 fn a_touch_at_a_node_whose_clock_is_ahead_beats_no_later_write() {
     let dir = tempfile::tempdir().unwrap();
-    let Some(shim) = Shim::build(dir.path()) else { return };
+    let shim = Shim::build(dir.path());
     let cluster = with_keyspaces(ready(Cluster::start_with(3, |node| {
         configure(node);
         if node.name == "n1" {
@@ -118,7 +118,7 @@ fn a_touch_at_a_node_whose_clock_is_ahead_beats_no_later_write() {
     }
 }
 
-#[test]
+#[test(needs(NETWORK))]
 fn a_write_beats_a_later_touch_from_the_other_side_of_a_partition() {
     tests::net::within(|net| {
         let cluster = start_in(net, 3);
@@ -146,7 +146,7 @@ fn a_write_beats_a_later_touch_from_the_other_side_of_a_partition() {
     });
 }
 
-#[test]
+#[test(needs(NETWORK))]
 fn a_replica_that_missed_a_touch_does_not_erase_the_extended_value() {
     tests::net::within(|net| {
         let cluster = start_in(net, 3);
@@ -208,7 +208,7 @@ fn under_a_maximum_ttl_a_touch_needs_a_majority_of_the_replicas() {
 
 /// Under `--ttl-max`, a replica removes an expired record on its own after the maximum TTL and a
 /// minute.
-#[test]
+#[test(needs(NETWORK))]
 #[ignore = "waits for more than a minute; .ci/release runs it"]
 fn removal_under_a_maximum_ttl_neither_loses_nor_restores_a_touched_value() {
     tests::net::within(|net| {
@@ -264,8 +264,7 @@ fn a_touch_moves_the_expiry_of_a_whole_counter() {
     assert_eq!(key.get_all(1).expiry_ms(), None, "the touch was for the earlier window");
 }
 
-#[cfg(target_os = "linux")]
-#[test]
+#[test(needs(PROCFS))]
 fn a_touch_does_not_rewrite_a_large_value() {
     const VALUE_BYTES: usize = 4 << 20;
     const TOUCHES: usize = 40;

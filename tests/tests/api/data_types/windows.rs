@@ -1,6 +1,6 @@
 //! Counters with a TTL, as a fixed-window rate limiter uses them.
 
-use crate::fixture::{
+use super::fixture::{
     HOUR_MS, Key, LOCAL, create, heal, isolate_n3, now_ms, start, start_in, ttl, wait_until_past,
 };
 use tests::process::{ok, text};
@@ -63,7 +63,7 @@ fn a_ttl_starts_a_window_and_never_extends_it(flags: &str) {
     assert!(next.expiry_ms() >= Some(sent_ms + HOUR_MS));
 }
 
-#[test]
+#[test(needs(NETWORK))]
 fn windows_from_both_sides_of_a_partition_merge_only_if_they_overlap() {
     tests::net::within(|net| {
         let cluster = start_in(net, 3);

@@ -1,11 +1,10 @@
-//! Changes of the cluster that meet something else: a node that dies for good, a coordinator that is
-//! cut off, another change, a bound. Real processes; `elastic.rs` has the changes by themselves.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+//! Topology changes combined with failures, concurrent changes and limits. `rebalancing` tests each
+//! change alone.
 
-mod cuts;
-mod deaths;
 mod keyspaces;
-mod places;
-mod refusals;
+mod network_partitions;
+mod node_failures;
+mod placement;
+mod rejections;
 mod requests;
 mod scripts;

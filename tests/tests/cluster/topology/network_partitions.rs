@@ -1,4 +1,4 @@
-//! Coordinators that are cut off, and changes on both sides of a cut.
+//! Topology changes during network partitions and coordinator crashes.
 
 use proto::client::Client;
 use proto::v1::{ErrorCode, Plan};
@@ -12,7 +12,7 @@ use tests::topology::{
 use tests::{eventually, net};
 
 /// Who made the change was cut off, and died having told nobody.
-#[test]
+#[test(needs(NETWORK))]
 fn a_change_that_only_a_dead_node_knows_takes_effect_when_it_is_back() {
     net::within(|net| {
         let mut cluster = net.cluster_with(4, prepare);
@@ -94,7 +94,7 @@ fn apply_at(address: &str, op_id: &str, plan: &Plan) -> bool {
 }
 
 /// Both sides of a cut change the same things, and other things.
-#[test]
+#[test(needs(NETWORK))]
 fn changes_that_contradict_each_other_across_a_cut_end_as_one() {
     net::within(|net| {
         let mut cluster = net.cluster_with(4, prepare);

@@ -1,4 +1,4 @@
-//! Nodes that die, for good or for a while, while copies move.
+//! Temporary and permanent node failures during rebalancing.
 
 use proto::client::Client;
 use proto::v1::LayoutView;

@@ -1,4 +1,4 @@
-//! Where copies are: a finer ring, zones, another address.
+//! Replica placement: partition splits, zones and address changes.
 
 use std::collections::BTreeMap;
 use tests::process::{Cluster, free_address, ok, run};

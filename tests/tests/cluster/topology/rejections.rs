@@ -1,4 +1,4 @@
-//! What is refused, or known before anything moves, and what is asked for twice.
+//! Rejected plans, warnings before a change, and repeated requests.
 
 use proto::client::Client;
 use proto::error::detail;

@@ -1,8 +1,8 @@
 //! Requests over gRPC.
 
 use super::{TIMEOUT_MS, failed};
-use crate::request::{Action, Condition, Request, Response, Value};
-use crate::step::Op;
+use crate::api::conformance::request::{Action, Condition, Request, Response, Value};
+use crate::api::conformance::step::Op;
 use bytes::Bytes;
 use proto::client::Client;
 use proto::v1::{self, OnlyIf, get_outcome, put_outcome};

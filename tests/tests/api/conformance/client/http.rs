@@ -4,8 +4,10 @@ use super::{
     ERRORS, TIMEOUT_MS, base64, failed, json_bytes, json_context, json_key, json_lines,
     json_number, ttl_text,
 };
-use crate::request::{Action, Condition, Context, Request, Response, Status, Value};
-use crate::step::{ForeignHeader, Op};
+use crate::api::conformance::request::{
+    Action, Condition, Context, Request, Response, Status, Value,
+};
+use crate::api::conformance::step::{ForeignHeader, Op};
 use proto::context::{from_text, to_text};
 use serde_json::{Value as Json, json};
 use tests::http::{Answer, Connection};

@@ -3,8 +3,8 @@
 use super::{
     base64, failed, json_bytes, json_context, json_key, json_lines, json_number, ttl_text,
 };
-use crate::request::{Action, Condition, Request, Response, Value};
-use crate::step::Op;
+use crate::api::conformance::request::{Action, Condition, Request, Response, Value};
+use crate::api::conformance::step::Op;
 use bytes::Bytes;
 use proto::context::{from_text, to_text};
 use serde_json::{Value as Json, json};

@@ -4,8 +4,8 @@ mod grpc;
 mod http;
 mod kvctl;
 
-use crate::request::{Request, Response, Status, key_name};
-use crate::step::{KEYS, Keyspace, Kind, Transport, TtlPolicy};
+use super::request::{Request, Response, Status, key_name};
+use super::step::{KEYS, Keyspace, Kind, Transport, TtlPolicy};
 use bytes::Bytes;
 use proto::client::Client;
 use proto::v1::replica_answer::Verdict;

@@ -10,7 +10,7 @@ use rustix::process::Signal;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
-use tests::check::one_order::{Found, Step, one_order};
+use tests::check::linearizability::{Found, Step, one_order};
 use tests::http::{Answer, Connection};
 use tests::load::{Load, Options};
 use tests::net::Net;
@@ -218,7 +218,7 @@ fn number(exchange: &Exchange) -> Option<usize> {
     Some(if answer.status == 404 { 0 } else { text(&answer.body).parse().unwrap() })
 }
 
-#[test]
+#[test(needs(NETWORK))]
 fn histories_under_faults_keep_the_documented_guarantees() {
     tests::net::within(|net| {
         let seed = seed_of_run();
@@ -239,7 +239,7 @@ fn histories_under_faults_keep_the_documented_guarantees() {
             let stop = StopOnDrop(&shared);
             use Fault::*;
             let faults = [Pause, CutLink, Crash, Pause, Partition, FullRestart].into_iter().cycle();
-            for fault in faults.take(crate::run_size("KVD_CONFORMANCE_FAULTS", 6)) {
+            for fault in faults.take(super::run_size("KVD_CONFORMANCE_FAULTS", 6)) {
                 inject(fault, (net, &mut cluster), &mut schedule, &shared);
             }
             drop(stop);

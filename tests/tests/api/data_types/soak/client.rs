@@ -1,7 +1,7 @@
 //! Requests through nginx, and what their responses prove.
 
-use crate::fixture::{Reply, now_ms};
-use crate::nginx::ATTEMPTS_HEADER;
+use crate::api::data_types::fixture::{Reply, now_ms};
+use crate::api::data_types::nginx::ATTEMPTS_HEADER;
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};

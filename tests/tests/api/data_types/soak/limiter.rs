@@ -1,7 +1,7 @@
 //! A fixed-window rate limiter whose clients share one key. The history is checked at the end.
 
 use super::client::{Client, Exchange};
-use crate::fixture::ttl;
+use crate::api::data_types::fixture::ttl;
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 

@@ -7,8 +7,8 @@ mod client;
 mod limiter;
 mod sessions;
 
-use crate::fixture::{create, now_ms, start};
-use crate::nginx::Nginx;
+use super::fixture::{create, now_ms, start};
+use super::nginx::{NGINX, Nginx};
 use client::Client;
 use std::time::Duration;
 use tests::rng::{Rng, seed_of_run};
@@ -27,14 +27,14 @@ const LIMITER_KEYSPACES: [(&str, &str); 2] =
 /// 10 seconds, so a faster cycle would leave it without any.
 const PHASE: Duration = Duration::from_secs(2);
 
-#[test]
+#[test(needs(NGINX))]
 fn sessions_and_rate_limits_keep_their_guarantees_behind_nginx() {
     let mut cluster = start(5);
-    let Some(nginx) = Nginx::start(&cluster) else { return };
+    let nginx = Nginx::start(&cluster);
     for (name, flags) in SESSION_KEYSPACES.iter().chain(&LIMITER_KEYSPACES) {
         create(&cluster, name, flags);
     }
-    let seconds = crate::size(15, 600);
+    let seconds = super::size(15, 600);
     let client = &Client::new(&nginx.address, now_ms() + seconds * 1000);
     let (mut rng, mut kills) = (Rng::new(seed_of_run()), 0);
     let (stores, limiters) = std::thread::scope(|scope| {

@@ -1,7 +1,7 @@
 //! A session store with sliding expiry. Each response is checked as it arrives.
 
 use super::client::{Client, Exchange};
-use crate::fixture::{Key, race, ttl};
+use crate::api::data_types::fixture::{Key, race, ttl};
 use std::ops::RangeInclusive;
 use tests::process::Cluster;
 use tests::rng::Rng;

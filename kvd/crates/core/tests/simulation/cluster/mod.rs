@@ -11,7 +11,7 @@
 mod changes;
 mod moves;
 /// Judges what clients of linearizable keys were told.
-#[path = "../../../../../../tests/src/check/one_order.rs"]
+#[path = "../../../../../../tests/src/check/linearizability.rs"]
 #[allow(dead_code, unreachable_pub, reason = "it is a module of another crate too")]
 mod one_order;
 mod registers;

@@ -1,0 +1,185 @@
+//! The test runner of the system test suite.
+//!
+//! It differs from the built-in runner in three ways:
+//!
+//! - A test whose [`Requirement`]s are not met is reported as ignored, with the reason.
+//! - Most tests spend their time waiting for timers, so the runner starts more of them while the
+//!   machine has idle CPU time.
+//! - Each test runs in its own process, and so has its own output and file descriptor limit.
+
+mod scheduler;
+
+use crate::requirements::{self, Requirement};
+use libtest_mimic::{Arguments, Completion, Failed, Trial};
+use scheduler::Scheduler;
+use std::fs::File;
+use std::io::{Read, Seek, Write};
+use std::process::{Command, ExitCode, Stdio};
+use std::sync::Arc;
+use std::time::Instant;
+
+#[doc(hidden)]
+pub use inventory::submit;
+
+/// Runs the test with the given name in this process. The runner passes it to its children.
+const IN_PROCESS_FLAG: &str = "--in-process";
+
+/// The options of [`Arguments`] that take a separate value.
+const OPTIONS_WITH_VALUE: [&str; 6] =
+    ["--skip", "--test-threads", "--logfile", "--color", "--format", "-Z"];
+
+/// A registered test. The `#[test]` attribute creates it.
+pub struct Test {
+    path: &'static str,
+    function: fn(),
+    needs: &'static [Requirement],
+    is_long: bool,
+    ignore: Option<&'static str>,
+    should_panic: Option<&'static str>,
+}
+
+inventory::collect!(Test);
+
+impl Test {
+    /// A test named by the path of its function, including the crate.
+    pub const fn new(path: &'static str, function: fn()) -> Self {
+        Self { path, function, needs: &[], is_long: false, ignore: None, should_panic: None }
+    }
+
+    /// Runs the test only on machines that meet these requirements.
+    pub const fn needs(self, needs: &'static [Requirement]) -> Self {
+        Self { needs, ..self }
+    }
+
+    /// Starts the test early, so that it does not run alone at the end.
+    pub const fn long(self) -> Self {
+        Self { is_long: true, ..self }
+    }
+
+    /// Runs the test only with `--ignored` or `--include-ignored`.
+    pub const fn ignore(self, reason: &'static str) -> Self {
+        Self { ignore: Some(reason), ..self }
+    }
+
+    /// Expects a panic whose message contains this text.
+    pub const fn should_panic(self, text: &'static str) -> Self {
+        Self { should_panic: Some(text), ..self }
+    }
+
+    fn name(&self) -> &'static str {
+        self.path.split_once("::").map_or(self.path, |(_, name)| name)
+    }
+
+    fn trial(&'static self, arguments: &Arguments, scheduler: Arc<Scheduler>) -> Trial {
+        // The library prints a reason only for tests that it considers ignored at run time.
+        let uses_flag = arguments.ignored || arguments.include_ignored || arguments.list;
+        let captures = !arguments.nocapture && !arguments.show_output;
+        let trial = Trial::ignorable_test(self.name(), move || {
+            let reason = match self.ignore.filter(|_| !uses_flag) {
+                Some(reason) => Some(reason.to_owned()),
+                None => requirements::reason_to_skip(self.needs)?,
+            };
+            if let Some(reason) = reason {
+                return Ok(Completion::ignored_with(reason));
+            }
+            let _permit = scheduler.admit();
+            self.run_in_child(captures).map(|()| Completion::Completed)
+        });
+        trial.with_ignored_flag(uses_flag && self.ignore.is_some())
+    }
+
+    fn run_in_child(&self, captures: bool) -> Result<(), Failed> {
+        // Unlike a pipe, a file does not block the runner if a process outlives the test.
+        let mut file = tempfile::tempfile()?;
+        let mut child = Command::new(std::env::current_exe()?);
+        child.args([IN_PROCESS_FLAG, self.name()]).stdin(Stdio::null());
+        if captures {
+            child.stdout(file.try_clone()?).stderr(file.try_clone()?);
+        }
+        let status = child.status()?;
+        if status.success() {
+            return Ok(());
+        }
+        let mut output = Vec::new();
+        file.rewind()?;
+        file.read_to_end(&mut output)?;
+        Err(format!("{}\n{status}", String::from_utf8_lossy(&output)).into())
+    }
+
+    fn run_here(&self) {
+        requirements::declare(self.needs);
+        let started = Instant::now();
+        let outcome = std::panic::catch_unwind(self.function);
+        self.record_times(started);
+        match (outcome, self.should_panic) {
+            (Ok(()), None) => {}
+            (Ok(()), Some(text)) => panic!("expected a panic with {text:?}"),
+            (Err(panic), None) => std::panic::resume_unwind(panic),
+            (Err(panic), Some(text)) => {
+                let message = panic.downcast_ref::<String>().map(String::as_str);
+                let message = message.or_else(|| panic.downcast_ref::<&str>().copied());
+                assert!(message.is_some_and(|it| it.contains(text)), "expected {text:?}");
+            }
+        }
+    }
+
+    /// Appends the elapsed and CPU seconds to the file that `KVD_TEST_TIMES` names.
+    fn record_times(&self, started: Instant) {
+        let Some(path) = std::env::var_os("KVD_TEST_TIMES") else { return };
+        let cpu = scheduler::own_cpu_seconds().unwrap_or(f64::NAN);
+        let line = format!("{:.1}\t{cpu:.1}\t{}\n", started.elapsed().as_secs_f64(), self.name());
+        let file = File::options().create(true).append(true).open(path);
+        file.and_then(|mut file| file.write_all(line.as_bytes()))
+            .expect("KVD_TEST_TIMES is writable");
+    }
+}
+
+/// Runs the registered tests that the command line selects.
+///
+/// # Panics
+/// If it is asked to run a test in this process and that test fails or does not exist.
+pub fn main() -> ExitCode {
+    let mut tests: Vec<&'static Test> = inventory::iter::<Test>().collect();
+    let words: Vec<String> = std::env::args().collect();
+    if let [_, flag, name] = &words[..]
+        && flag == IN_PROCESS_FLAG
+    {
+        let test = tests.iter().find(|test| test.name() == name);
+        test.unwrap_or_else(|| panic!("there is no test named {name}")).run_here();
+        return ExitCode::SUCCESS;
+    }
+    assert!(!tests.is_empty(), "no tests are registered");
+
+    let (options, filters) = split_filters(words);
+    let mut arguments = Arguments::from_iter(options);
+    let from_environment = || std::env::var("RUST_TEST_THREADS").ok()?.parse().ok();
+    let scheduler = Arc::new(Scheduler::new(arguments.test_threads.or_else(from_environment)));
+    arguments.test_threads = Some(scheduler.tests_max());
+
+    tests.sort_by_key(|test| (!test.is_long, test.name()));
+    // The library accepts one filter. Several become a list of exact names to skip.
+    let matches = |test: &Test, pattern: &String| match arguments.exact {
+        true => test.name() == pattern,
+        false => test.name().contains(pattern),
+    };
+    let excluded = tests.iter().filter(|test| {
+        let is_selected = filters.is_empty() || filters.iter().any(|it| matches(test, it));
+        !is_selected || arguments.skip.iter().any(|it| matches(test, it))
+    });
+    arguments.skip = excluded.map(|test| test.name().to_owned()).collect();
+    arguments.exact = true;
+
+    let trials = tests.iter().map(|test| test.trial(&arguments, Arc::clone(&scheduler)));
+    libtest_mimic::run(&arguments, trials.collect()).exit_code()
+}
+
+/// Separates the program name and the options from the positional arguments.
+fn split_filters(words: Vec<String>) -> (Vec<String>, Vec<String>) {
+    let (mut options, mut filters, mut is_value) = (Vec::new(), Vec::new(), true);
+    for word in words {
+        let is_option = is_value || word.starts_with('-');
+        is_value = OPTIONS_WITH_VALUE.contains(&word.as_str());
+        if is_option { options.push(word) } else { filters.push(word) }
+    }
+    (options, filters)
+}

@@ -1,0 +1,105 @@
+//! Decides when the next test may start.
+//!
+//! One test per core always runs. Another starts only after an interval in which the machine had
+//! idle CPU time. A slow or busy machine therefore runs fewer tests at a time, instead of making
+//! their requests time out.
+
+use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+/// Bounds the load when many waiting tests become busy at the same moment.
+const TESTS_PER_CORE_MAX: usize = 6;
+
+/// Bounds the memory and disk space of a run on a large machine.
+const TESTS_MAX: usize = 32;
+
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Another test starts if the cores were busy for less than this fraction of the interval.
+const BUSY_FRACTION_MAX: f64 = 0.8;
+
+/// The unit of times in `/proc`.
+const TICKS_PER_SECOND: f64 = 100.0;
+
+pub(super) struct Scheduler {
+    cores: usize,
+    tests_max: usize,
+    state: Mutex<State>,
+    changed: Condvar,
+}
+
+#[derive(Default)]
+struct State {
+    /// Tickets keep admission in the order of arrival.
+    tickets: usize,
+    admitted: usize,
+    running: usize,
+}
+
+/// Counts as a running test until it is dropped.
+pub(super) struct Permit<'a>(&'a Scheduler);
+
+impl Scheduler {
+    pub(super) fn new(tests_max: Option<usize>) -> Self {
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let tests_max = tests_max.unwrap_or(TESTS_MAX.min(cores * TESTS_PER_CORE_MAX));
+        Self { cores, tests_max, state: Mutex::default(), changed: Condvar::new() }
+    }
+
+    /// The number of threads that may call [`Self::admit`].
+    pub(super) fn tests_max(&self) -> usize {
+        self.tests_max
+    }
+
+    /// Blocks until a test may start.
+    pub(super) fn admit(&self) -> Permit<'_> {
+        let mut state = self.lock();
+        let ticket = state.tickets;
+        state.tickets += 1;
+        let turn = self.changed.wait_while(state, |state| state.admitted < ticket);
+        state = turn.unwrap_or_else(PoisonError::into_inner);
+        let is_full = |state: &mut State| state.running >= self.cores;
+        while is_full(&mut state) {
+            let before = machine_busy_seconds();
+            let waited = self.changed.wait_timeout_while(state, SAMPLE_INTERVAL, is_full);
+            state = waited.unwrap_or_else(PoisonError::into_inner).0;
+            let limit = BUSY_FRACTION_MAX * self.cores as f64 * SAMPLE_INTERVAL.as_secs_f64();
+            if before.zip(machine_busy_seconds()).is_some_and(|(from, to)| to - from < limit) {
+                break;
+            }
+        }
+        state.admitted += 1;
+        state.running += 1;
+        self.changed.notify_all();
+        Permit(self)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for Permit<'_> {
+    fn drop(&mut self) {
+        self.0.lock().running -= 1;
+        self.0.changed.notify_all();
+    }
+}
+
+/// The time that all cores have spent on anything but idling. `None` without Linux's `/proc`.
+fn machine_busy_seconds() -> Option<f64> {
+    let stat = std::fs::read_to_string("/proc/stat").ok()?;
+    // user, nice, system, idle, iowait, irq, softirq, steal
+    let fields = stat.split_whitespace().skip(1).take(8).enumerate();
+    seconds(fields.filter(|(index, _)| *index != 3).map(|(_, ticks)| ticks))
+}
+
+/// The CPU time of this process and of the children that it has waited for.
+pub(super) fn own_cpu_seconds() -> Option<f64> {
+    let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
+    seconds(stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(4))
+}
+
+fn seconds<'a>(ticks: impl Iterator<Item = &'a str>) -> Option<f64> {
+    ticks.map(|ticks| Some(ticks.parse::<f64>().ok()? / TICKS_PER_SECOND)).sum()
+}

@@ -1,0 +1,14 @@
+//! Replication, repair, topology changes and upgrades.
+
+mod anti_entropy;
+mod background_traffic;
+mod data_loss;
+mod hinted_handoff;
+mod incarnation;
+mod operations;
+mod partition_transfer;
+mod rebalancing;
+mod replication;
+mod tombstone_gc;
+mod topology;
+mod upgrade;

@@ -1,0 +1,9 @@
+//! Node, network, disk and clock faults.
+
+mod checkers;
+mod data_directory;
+mod failure_detector;
+mod histories;
+mod injection;
+mod network;
+mod scenarios;
