@@ -1,4 +1,4 @@
-//! What compressing and restoring a value costs. Run with `cargo bench -p kvd --bench value`.
+//! What compressing and restoring a value costs. Run with `cargo bench -p benchmarks --bench value`.
 
 use bytes::Bytes;
 use divan::counter::BytesCount;

@@ -1,4 +1,4 @@
-//! The store beside redb as its own log and fjall: `cargo bench -p kvd --bench storage`.
+//! The store beside redb as its own log and fjall: `cargo bench -p benchmarks --bench storage`.
 //!
 //! Durable groups of random 1 KiB puts over a set larger than the caches, then point reads. Every
 //! engine does what a replica must: read the key's object, merge, write. The machine is shared:
@@ -472,7 +472,7 @@ fn growth(path: &Path, length: usize) {
 
 fn main() {
     println!("{KEYS} keys of 1 KiB, caches of {} MiB", CACHE_BYTES >> 20);
-    // `cargo bench -p kvd --bench storage -- kvd redb` runs these two alone.
+    // `cargo bench -p benchmarks --bench storage -- kvd redb` runs these two alone.
     let asked: Vec<String> = std::env::args().skip(1).filter(|arg| !arg.starts_with('-')).collect();
     if asked == ["growth"] {
         for length in [1024, 100] {

@@ -1,4 +1,4 @@
-//! How fair the planner is, how much it moves and what it costs: `cargo bench -p kvd --bench plan`.
+//! How fair the planner is, how much it moves and what it costs: `cargo bench -p benchmarks --bench plan`.
 //!
 //! Arguments are numbers of nodes (12 50 200 1000 10000 if none is given). One line for each kind of
 //! change, each from the table planned first, and one for twenty changes in a row:
