@@ -115,6 +115,10 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     };
     let store = Store::open(&mut directory, Arc::new(disk), &options)?;
     panics::install_hook(shards::is_guarded);
+    // Installed before the node announces itself or serves a request. The default action would
+    // terminate it without a drain, and its next start would be a new incarnation.
+    let signals = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let hangup = signal(SignalKind::hangup())?;
     let (incarnation, start) = (directory.incarnation(), directory.start().count);
     let outgoing = outgoing(listener.local_addr()?.ip(), &own_address);
     let access = (access, config.access.clone());
@@ -149,7 +153,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     }
 
     let daemon = run_parts(&node, &config);
-    node.spawn(reload_on_hangup(Arc::clone(&node), signal(SignalKind::hangup())?));
+    node.spawn(reload_on_hangup(Arc::clone(&node), hangup));
 
     let (health, health_service) = Health::of(Arc::clone(&node)).await;
     node.spawn(Arc::clone(&health).keep_telling());
@@ -180,8 +184,6 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let serving =
         [tokio::spawn(serve(entrants.nodes)), for_clients.handle().spawn(serve(entrants.clients))];
 
-    // Heard from now on: whoever is told that the node is ready may stop it.
-    let signals = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     systemd::tell("READY=1");
 
     let outcome = tokio::select! {

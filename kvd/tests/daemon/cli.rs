@@ -7,7 +7,7 @@ use proto::v1::{ClusterView, GetClusterRequest};
 use rustix::fs::{CWD, FileType, Mode, OFlags, fcntl_getfl, fcntl_setfl, mknodat};
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs::{self, File};
-use std::io::{Read, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
@@ -256,6 +256,17 @@ fn hears(reader: &mut File, what: &str) {
         let _ = reader.read_to_end(&mut heard); // there may be nothing now
         String::from_utf8_lossy(&heard).contains(what).then_some(())
     });
+}
+
+#[test]
+fn a_node_handles_signals_as_soon_as_it_announces_itself() {
+    for signal in [Signal::TERM, Signal::INT, Signal::HUP].repeat(3) {
+        let mut node = Running::node(Stdio::piped());
+        let mut log = BufReader::new(node.child.stderr.take().unwrap()).lines();
+        assert!(log.any(|line| line.unwrap().contains(" listens ")));
+        node.signal(signal);
+        assert_eq!(node.stop(Signal::TERM), Some(0), "after {signal:?}");
+    }
 }
 
 #[test]
