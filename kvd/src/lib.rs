@@ -6,6 +6,7 @@
 
 pub mod api;
 pub mod certs;
+pub mod command;
 pub mod config;
 pub mod dev;
 pub mod health;

@@ -30,6 +30,7 @@ use kvd_net::listener::session::LinkCaller;
 use kvd_net::listener::{Door, Entrants, Limits, Stream};
 use kvd_net::spans;
 use kvd_net::tls::Tls;
+use kvd_runtime::blocking;
 use kvd_runtime::threads::ClientThreads;
 use kvd_runtime::{panics, stderr, systemd};
 use kvd_storage::disk::RealDisk;
@@ -53,6 +54,7 @@ use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::service::Routes;
 use tower::Layer;
+use tower::util::Either;
 
 /// Requests under way when the node is told to stop may take so long.
 const DRAIN_MAX: Duration = Duration::from_secs(10);
@@ -74,6 +76,12 @@ const METRICS_LIMITS: Limits = Limits {
 
 /// That the log cannot be written, or is again, is told no more often.
 const LOG_TOLD_EVERY: Duration = Duration::from_secs(60);
+
+/// The handler of the main port or of the metrics port. With one type for both, the HTTP server is
+/// compiled only once.
+type PortHandler = Either<<MemoryLayer as Layer<HttpHandler>>::Service, HttpHandler>;
+
+type HttpHandler = <HttpLayer as Layer<Routes>>::Service;
 
 /// Runs one node until it is told to stop.
 pub async fn run(config: Config) -> anyhow::Result<()> {
@@ -169,7 +177,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         let (intake, stats) = (Arc::clone(&node.intake), Arc::clone(&node.stats));
         let memory = MemoryLayer { memory: Arc::clone(&memory), intake, stats };
         let http = HttpLayer { daemon: Arc::clone(&daemon), serves: Serves::All };
-        let handler = memory.layer(http.layer(services.clone()));
+        let handler: PortHandler = Either::Left(memory.layer(http.layer(services.clone())));
         server(&node, &config, config.tls.is_some(), handler).run(ReceiverStream::new(incoming))
     };
     if let Some(listener) = for_metrics {
@@ -177,7 +185,8 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         let door = Door::new(None, Limits { age: config.limits.age, ..METRICS_LIMITS }, addresses);
         let entrants = door.open(listener, for_clients.handle().clone());
         let http = HttpLayer { daemon: Arc::clone(&daemon), serves: Serves::Metrics };
-        let server = server(&node, &config, false, http.layer(Routes::default()));
+        let handler: PortHandler = Either::Right(http.layer(Routes::default()));
+        let server = server(&node, &config, false, handler);
         for_clients.handle().spawn(serve_metrics(server, entrants));
     }
     node.spawn(serve_links(Arc::clone(&daemon), entrants.links));
@@ -209,9 +218,9 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     // Whoever still hangs on is cut off.
     let _ = tokio::time::timeout(CLOSE_MAX, futures_util::future::join_all(serving)).await;
     drop(for_clients);
-    tokio::task::spawn_blocking(spans::finish).await?;
+    blocking::spawn(spans::finish).await?;
     outcome?;
-    let closing = tokio::task::spawn_blocking(move || store.close());
+    let closing = blocking::spawn(move || store.close());
     let Some(mark) = closing.await? else {
         return Err(anyhow!("storage stopped while draining; the next start begins another life"));
     };

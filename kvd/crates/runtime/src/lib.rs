@@ -8,10 +8,12 @@
 //! | [`metrics`] | Counters and latency histograms |
 //! | [`panics`] | The panic policy |
 //! | [`threads`] | The thread pool for client requests |
+//! | [`blocking`] | Blocking work |
 //! | [`preemption`] | Batch scheduling under load |
 //! | [`permissions`] | Owner-only file modes |
 //! | [`systemd`] | Readiness notification |
 
+pub mod blocking;
 pub mod clock;
 pub mod logging;
 pub mod metrics;

@@ -11,7 +11,7 @@ use crate::node::{Cluster, Node, presence};
 use kvd_core::id::Uid;
 use kvd_core::membership::feature::{Announcement, Level, Readiness};
 use kvd_net::errors::{self, Failure};
-use kvd_runtime::clock;
+use kvd_runtime::{blocking, clock};
 use prost::Message;
 use proto::v1::{self, Beat, Stamp, answer, call};
 use std::sync::Arc;
@@ -194,7 +194,7 @@ async fn persist(
     update: impl FnOnce(Level) -> Level + Send + 'static,
 ) -> Result<bool, Failure> {
     let node = Arc::clone(node);
-    let persisted = tokio::task::spawn_blocking(move || {
+    let persisted = blocking::spawn(move || {
         let mut directory = node.identity.directory();
         let level = update(directory.protocol_level());
         if level == directory.protocol_level() {

@@ -6,6 +6,7 @@ use crate::store_errors::store_failure;
 use kvd_core::id::{Incarnation, Uid};
 use kvd_core::membership::start::{Remembered, Start, Verdict, judge};
 use kvd_net::errors::{self, Failure};
+use kvd_runtime::blocking;
 use proto::v1::Level;
 use std::sync::Arc;
 use std::time::Duration;
@@ -119,7 +120,7 @@ pub async fn forgot(node: &Arc<Node>, who: &str, later: u64) {
         return; // said on a link made before the node went beyond it
     }
     let this = Arc::clone(node);
-    let begun = tokio::task::spawn_blocking(move || {
+    let begun = blocking::spawn(move || {
         let mut directory = this.identity.directory();
         let begun = directory.forgot(later);
         begun.map(|incarnation| {
@@ -144,7 +145,7 @@ pub async fn forgot(node: &Arc<Node>, who: &str, later: u64) {
 /// made while the node ran, or the end of its log is gone.
 pub async fn forgot_data(node: &Arc<Node>, who: &str) {
     let this = Arc::clone(node);
-    let noted = tokio::task::spawn_blocking(move || {
+    let noted = blocking::spawn(move || {
         let mut directory = this.identity.directory();
         let noted = directory.forgot_data();
         if matches!(noted, Ok(true)) {

@@ -24,6 +24,7 @@ pub use security::Security;
 
 use crate::node::events::Events;
 use features::Features;
+use futures_util::future::{BoxFuture, FutureExt};
 use key_locks::Turns;
 use kvd_core::id::Uid;
 use kvd_core::membership::feature::{Feature, Level};
@@ -208,8 +209,12 @@ impl Node {
 
     /// Runs `task` until it ends or the node stops, on the threads of nodes.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        // Boxed: each future around it would be twice as large, and be copied as a whole.
-        let (stop, task) = (self.stop.clone(), Box::pin(task));
+        self.spawn_boxed(Box::pin(task));
+    }
+
+    /// Boxing keeps the enclosing futures small, and lets all callers share one copy of tokio's task code.
+    fn spawn_boxed(&self, task: BoxFuture<'static, ()>) {
+        let stop = self.stop.clone();
         trace::spawn(&self.threads, async move { stop.run_until_cancelled(task).await });
     }
 
@@ -219,13 +224,17 @@ impl Node {
         &self,
         work: impl Future<Output = T> + Send + 'static,
     ) -> JoinHandle<T> {
-        trace::spawn(&self.threads, work)
+        trace::spawn(&self.threads, work.boxed())
     }
 
     /// As [`Self::spawn`] where the caller runs: for what a request leaves to be done behind its answer. A
     /// client's then stays on the threads of clients. A panic ends only the task: see [`panics`].
     pub fn spawn_here(&self, task: impl Future<Output = ()> + Send + 'static) {
-        let (stop, task) = (self.stop.clone(), Box::pin(task));
+        self.spawn_here_boxed(Box::pin(task));
+    }
+
+    fn spawn_here_boxed(&self, task: BoxFuture<'static, ()>) {
+        let stop = self.stop.clone();
         let task = async move { stop.run_until_cancelled(panics::contain(task)).await };
         trace::spawn(&Handle::current(), task);
     }

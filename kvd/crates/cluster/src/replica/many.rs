@@ -9,6 +9,7 @@ use kvd_core::id::LayoutId;
 use kvd_core::key::Key;
 use kvd_core::version::object::Object;
 use kvd_net::errors::{self, Failure};
+use kvd_runtime::blocking;
 use kvd_storage::StoreError;
 use proto::v1::{MergeManyAnswer, MergeManyCall, ReadManyAnswer, ReadManyCall, answer};
 use std::sync::Arc;
@@ -94,7 +95,7 @@ async fn copies<T: Send + 'static>(
     let had_vote = node.vote.is_given(); // before they are read
     let this = Arc::clone(node);
     // Off the threads that serve requests: it may touch hundreds of cold records.
-    let walk = tokio::task::spawn_blocking(move || {
+    let walk = blocking::spawn(move || {
         let (mut found, mut bytes) = (Vec::with_capacity(keys.len()), 0);
         for key in keys {
             let (length, copy) = read(&this, &key)?;

@@ -3,6 +3,7 @@
 //! back by itself.
 
 use kvd_cluster::node::Node;
+use kvd_runtime::blocking;
 use kvd_storage::disk::Room;
 use proto::v1::Level;
 use std::sync::Arc;
@@ -35,7 +36,7 @@ pub async fn watch(node: Arc<Node>, watermarks: Watermarks) {
         look.tick().await;
         let store = node.store.clone();
         // Making the reserve again may take a moment.
-        let looked = tokio::task::spawn_blocking(move || (store.tend_reserve(), store.room()));
+        let looked = blocking::spawn(move || (store.tend_reserve(), store.room()));
         let Ok((Ok(reserve), room)) = looked.await else { return }; // the store has stopped
         let now = judge(room, watermarks, reserve);
         node.intake.set_disk_full(now == State::Full);

@@ -5,6 +5,7 @@ use kvd_cluster::node::{Cluster, Node, survey};
 use kvd_core::id::{KeyspaceId, Uid};
 use kvd_core::placement::layout::Layout;
 use kvd_net::errors::{self, Failure};
+use kvd_runtime::blocking;
 use proto::v1::{KeyspaceSize, NodeSizes, NodeStats, SizesCall, answer, call};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -102,7 +103,7 @@ fn rings(layout: &Layout, told: &[(Uid, NodeSizes)]) -> BTreeMap<KeyspaceId, u64
 /// How much this node holds.
 pub async fn here(node: &Node) -> NodeSizes {
     let store = node.store.clone();
-    let sizes = tokio::task::spawn_blocking(move || store.sizes()).await;
+    let sizes = blocking::spawn(move || store.sizes()).await;
     // A store that has stopped holds nothing any more.
     let sizes = sizes.ok().and_then(Result::ok).unwrap_or_default();
     let keyspaces = sizes.into_iter().map(|(id, bytes)| KeyspaceSize { keyspace: id.0, bytes });

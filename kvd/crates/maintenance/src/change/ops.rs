@@ -9,7 +9,7 @@ use kvd_core::id::{LayoutId, Uid};
 use kvd_core::placement::history::{History, Progress};
 use kvd_core::placement::layout::Layout;
 use kvd_net::errors::{self, Failure};
-use kvd_runtime::clock;
+use kvd_runtime::{blocking, clock};
 use prost::Message;
 use proto::v1::{
     Fetched, LayoutRef, Level, MoveNode, MovePair, MovesCall, Moving, NodeMoves, Note, Op, OpState,
@@ -140,7 +140,7 @@ async fn list(moves: &Arc<Moves>, name: &str) -> Result<OpsReply, Failure> {
     let cluster = node.cluster()?;
     let history = Arc::clone(&cluster.history);
     let fetched = fetched(node, &cluster);
-    let all = tokio::task::spawn_blocking(move || progress(&history, &fetched));
+    let all = blocking::spawn(move || progress(&history, &fetched));
     let all = all.await.map_err(|_| errors::internal("the progress was not worked out"))?;
     let surveyed = match cluster.history.is_settled() {
         true => Vec::new(),

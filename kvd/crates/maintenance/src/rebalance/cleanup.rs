@@ -11,6 +11,7 @@ use kvd_core::key::Key;
 use kvd_core::repair::merkle::{Digest, LEAF_BITS, LEAVES, Span};
 use kvd_core::version::object::Object;
 use kvd_net::errors::Failure;
+use kvd_runtime::blocking;
 use kvd_storage::record;
 use proto::token::Token;
 use proto::v1::Level;
@@ -111,7 +112,7 @@ async fn foreign(
 ) -> Result<Vec<u32>, String> {
     let (history, me) = (Arc::clone(&cluster.history), moves.node.uid);
     let bits = history.bits();
-    let not_held = tokio::task::spawn_blocking(move || {
+    let not_held = blocking::spawn(move || {
         (0..1_u32 << bits).filter(|p| !history.holds(me, keyspace, *p)).collect::<Vec<u32>>()
     });
     let not_held = not_held.await.map_err(|_| "looking for copies failed")?;
@@ -151,9 +152,8 @@ async fn give_up(
     let (mut from, mut given_up) = ((first, Bytes::new()), GivenUp::default());
     loop {
         let (store, place) = (node.store.clone(), from.clone());
-        let page = tokio::task::spawn_blocking(move || {
-            store.scan(keyspace, &place, last, &[], PAGE_RECORDS as usize)
-        });
+        let page =
+            blocking::spawn(move || store.scan(keyspace, &place, last, &[], PAGE_RECORDS as usize));
         let page = page.await.map_err(|_| "looking for copies failed")?;
         let page = page.map_err(|error| error.to_string())?;
         given_up.found += page.entries.len();
@@ -201,7 +201,7 @@ async fn heal_last(node: &Arc<Node>, damaged: &[Seen]) {
 pub(super) async fn holds_nothing(moves: &Moves, cluster: &Arc<Cluster>) -> Result<bool, Failure> {
     let node = &moves.node;
     let (history, me) = (Arc::clone(&cluster.history), node.uid);
-    let part = tokio::task::spawn_blocking(move || {
+    let part = blocking::spawn(move || {
         // What was dropped nobody needs: see `History::waits_for_any`.
         let keyspaces: Vec<_> = history.head().keyspaces().keys().copied().collect();
         let mut all = keyspaces.iter().flat_map(|k| (0..1 << history.bits()).map(move |p| (k, p)));

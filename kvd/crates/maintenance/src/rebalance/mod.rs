@@ -25,7 +25,7 @@ use kvd_cluster::node::{Cluster, Node};
 use kvd_core::id::{KeyspaceId, LayoutId, Uid};
 use kvd_core::placement::history::{History, SyncTask};
 use kvd_net::errors::{self, Failure};
-use kvd_runtime::clock;
+use kvd_runtime::{blocking, clock};
 use progress::Waits;
 use proto::token::Token;
 use proto::v1::Level;
@@ -307,7 +307,7 @@ async fn step(moves: &Arc<Moves>) -> Result<(), Failure> {
         return Ok(());
     }
     let history = Arc::clone(&cluster.history);
-    let tasks = tokio::task::spawn_blocking(move || history.to_sync(me));
+    let tasks = blocking::spawn(move || history.to_sync(me));
     let tasks = tasks.await.map_err(|_| errors::internal("looking for copies failed"))?;
     sync(moves, &cluster, tasks).await?;
     let leaves = cluster.layout.member(me).is_none() && !cluster.history.has_left(me);
@@ -328,7 +328,7 @@ async fn step(moves: &Arc<Moves>) -> Result<(), Failure> {
         next.settle(now_ms).then_some(next)
     };
     let history = Arc::clone(&node.cluster()?.history);
-    let next = tokio::task::spawn_blocking(move || settles(&history).is_some());
+    let next = blocking::spawn(move || settles(&history).is_some());
     if next.await.unwrap_or(false) {
         exchange::grow(node, |history| Ok(settles(history))).await?;
     }

@@ -9,7 +9,7 @@ use kvd_core::key::Key;
 use kvd_core::repair::merkle::Digest;
 use kvd_core::version::object::Object;
 use kvd_net::errors::{self, Failure};
-use kvd_runtime::clock;
+use kvd_runtime::{blocking, clock};
 use kvd_storage::{HintTotals, record};
 use proto::v1::{
     HintAction, HintView, HintsCall, HintsReply, HintsRequest, Level, NodeHints, answer, call,
@@ -307,7 +307,7 @@ async fn page(node: &Arc<Node>, target: Uid, mut after: Option<Key>) -> Option<V
         let store = node.store.clone();
         // Off the threads that serve requests: it reads a disk.
         let page = move || store.hints(target, after.as_ref(), WINDOW_MAX);
-        let page = tokio::task::spawn_blocking(page).await.ok()?.ok()?; // a store that fails stops the node
+        let page = blocking::spawn(page).await.ok()?.ok()?; // a store that fails stops the node
         let last = page.last().map(|(key, _)| key.clone());
         let (damaged, whole): (Vec<_>, Vec<_>) =
             page.into_iter().partition(|(_, object)| object.is_partial());

@@ -8,7 +8,7 @@ use kvd_core::id::KeyspaceId;
 use kvd_core::repair::anti_entropy::{self, SPANS_MAX, Stretch};
 use kvd_core::repair::merkle::{self, Leaf, Span};
 use kvd_net::errors::{self, Failure};
-use kvd_runtime::clock;
+use kvd_runtime::{blocking, clock};
 use kvd_storage::{Digests, Store, StoreError};
 use proto::v1::{DigestsAnswer, DigestsCall, KeyDigest, TreeAnswer, TreeCall};
 use std::sync::Arc;
@@ -125,7 +125,7 @@ impl Tree {
     ) -> Result<T, Failure> {
         let _place = self.reads.acquire().await;
         let store = self.store.clone();
-        let done = tokio::task::spawn_blocking(move || work(&store)).await;
+        let done = blocking::spawn(move || work(&store)).await;
         done.map_err(|_| errors::internal("a look at the tree was broken off"))?
             .map_err(|error| store_failure(&error))
     }

@@ -13,7 +13,7 @@ use kvd_core::id::{LayoutId, Uid};
 use kvd_core::membership::read_eligibility;
 use kvd_core::repair::anti_entropy::shared;
 use kvd_net::errors::Failure;
-use kvd_runtime::clock;
+use kvd_runtime::{blocking, clock};
 use kvd_storage::identity::DirectoryError;
 use proto::v1::{
     Level, PairCheck, PairView, RepairCall, RepairReply, RepairRequest, RepairView, answer, call,
@@ -298,7 +298,7 @@ async fn regain_vote(
         return;
     }
     let this = Arc::clone(node);
-    let remembered = tokio::task::spawn_blocking(move || {
+    let remembered = blocking::spawn(move || {
         let mut directory = this.identity.directory();
         // Not if it has lost data again meanwhile.
         if this.vote.withdrawn() != withdrawn {

@@ -12,7 +12,7 @@ use kvd_core::id::KeyspaceId;
 use kvd_core::key::Key;
 use kvd_core::repair::merkle::Span;
 use kvd_net::errors::{self, Failure};
-use kvd_runtime::clock;
+use kvd_runtime::{blocking, clock};
 use kvd_storage::{Proven, Store, StoreError, record};
 use proto::token::Token;
 use proto::v1::{Level, ScrubCall, ScrubReply, ScrubRequest, ScrubView, answer, call};
@@ -206,7 +206,7 @@ impl Scrub {
             self.node.intake.yield_to_requests().await;
             let store = self.node.store.clone();
             // Off the threads that serve requests: a page is thousands of cold records.
-            let page = tokio::task::spawn_blocking(move || store.prove(&from, through)).await;
+            let page = blocking::spawn(move || store.prove(&from, through)).await;
             let page = page.map_err(|_| errors::internal("the scrub was broken off"))?;
             let page = page.map_err(|error| store_failure(&error))?;
             let seconds = page.bytes as f64 / self.pace.bytes_per_second.max(1) as f64;

@@ -1,0 +1,54 @@
+//! Runs the command that the arguments select.
+
+use crate::config::{CertsCommand, Cli, Command, Config, ConfigError, shown};
+use crate::{certs, dev, server};
+use kvd_runtime::threads::workers;
+use kvd_runtime::{logging, preemption, stderr};
+use std::process::ExitCode;
+
+/// Returns 0 after a clean stop, 2 for invalid flags or configuration, and 1 for any other failure.
+pub fn run() -> ExitCode {
+    let cli = Cli::read();
+    let _end = stderr::begin();
+    match cli.command {
+        Some(Command::Dev(flags)) => finish(block_on(dev::run(flags))),
+        Some(Command::Certs { what: CertsCommand::Dev(flags) }) => finish(certs::run(&flags)),
+        Some(Command::Config { what }) => match shown::run(what) {
+            Err(error) if error.is::<ConfigError>() => fail(&error, 2),
+            outcome => finish(outcome),
+        },
+        None => match Config::resolve(cli.flags) {
+            Ok(config) => node(config),
+            Err(error) => fail(&error, 2),
+        },
+    }
+}
+
+fn node(config: Config) -> ExitCode {
+    if let Err(error) = logging::start(config.log_format, &config.log) {
+        return fail(&error, 2);
+    }
+    finish(block_on(server::run(config)))
+}
+
+fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    let mut threads = tokio::runtime::Builder::new_multi_thread();
+    threads.on_thread_unpark(preemption::follow);
+    let runtime = threads.enable_all().worker_threads(workers()).build()?;
+    let outcome = runtime.block_on(work);
+    // Not waited for: a thread that reads standard input never ends.
+    runtime.shutdown_background();
+    outcome
+}
+
+fn finish(outcome: anyhow::Result<()>) -> ExitCode {
+    match outcome {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => fail(&format!("{error:#}"), 1),
+    }
+}
+
+fn fail(error: &dyn std::fmt::Display, code: u8) -> ExitCode {
+    stderr::say(&format!("kvd: {error}"));
+    ExitCode::from(code)
+}
