@@ -50,7 +50,7 @@ struct Made {
 const ADMIN: &str = "admin";
 
 /// Runs the cluster until Ctrl-C.
-pub async fn run(flags: DevFlags) -> anyhow::Result<()> {
+pub(crate) async fn run(flags: DevFlags) -> anyhow::Result<()> {
     std::fs::create_dir_all(&flags.dir)
         .with_context(|| format!("cannot make {}", flags.dir.display()))?;
     let made = settle(&flags)?;

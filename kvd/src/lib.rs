@@ -8,6 +8,6 @@ pub mod api;
 pub mod certs;
 pub mod command;
 pub mod config;
-pub mod dev;
+mod dev;
 pub mod health;
-pub mod server;
+mod server;

@@ -84,7 +84,7 @@ type PortHandler = Either<<MemoryLayer as Layer<HttpHandler>>::Service, HttpHand
 type HttpHandler = <HttpLayer as Layer<Routes>>::Service;
 
 /// Runs one node until it is told to stop.
-pub async fn run(config: Config) -> anyhow::Result<()> {
+pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
     // Files that cannot be used are better known before anything is open.
     let tls = config.tls.clone().map(Tls::load).transpose()?.map(Arc::new);
     let access = config.access.as_deref().map(Access::load).transpose()?.unwrap_or_default();

@@ -24,7 +24,7 @@ pub(crate) struct Said {
 pub(crate) fn everywhere(program: &str) -> Vec<Said> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("crates are in the workspace");
     let mut texts = Vec::new();
-    for folder in ["kvctl/src", "kvd/src", "kvtop/src", "proto/src"] {
+    for folder in ["kvctl/src", "kvd/crates", "kvd/src", "kvtop/src", "proto/src"] {
         for file in files(&root.join(folder), "rs") {
             let code = read(&file);
             let code = code.split("#[cfg(test)]\nmod tests").next().unwrap_or_default();

@@ -15,7 +15,10 @@ type Needs = BTreeMap<String, BTreeSet<String>>;
 
 #[test]
 fn folders_need_each_other_in_one_direction() {
-    for member in ["kvd", "kvctl", "kvtop", "proto"] {
+    // Between crates, the compiler enforces this.
+    let daemon = ["cluster", "coordinator", "core", "maintenance", "net", "runtime", "storage"]
+        .map(|name| format!("kvd/crates/{name}"));
+    for member in daemon.iter().map(String::as_str).chain(["kvd", "kvctl", "kvtop", "proto"]) {
         let needs = needs_of(&sources_under(&format!("{member}/src")), &format!("{member}/src/"));
         assert!(needs.len() > 4, "{member}: the modules are not where this test looks");
         for (folder, needs) in by_folder(&needs) {

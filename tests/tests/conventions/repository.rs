@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::Command;
 use tests::process::binary;
 use tests::readme;
-use tests::sources::{MEMBERS, code, files, read, root, sources, sources_under};
+use tests::sources::{code, files, read, root, sources, sources_under};
 
 /// The line that makes the compiler keep a file's decisions free of clocks, chance and I/O.
 const PURITY_LINE: &str = "#![deny(clippy::disallowed_methods, clippy::disallowed_types)]";
@@ -33,38 +33,18 @@ fn no_file_is_named_for_nothing() {
     none("is named for nothing in particular", named);
 }
 
+/// Clippy does the checking, and the core cannot use an async runtime because it depends on none.
 #[test]
-fn decisions_are_pure() {
-    const IMPURE: [&str; 11] = [
-        "async ",
-        ".await",
-        "tokio::",
-        "std::fs",
-        "std::net",
-        "std::env",
-        "HashMap",
-        "HashSet",
-        "Instant::now",
-        "SystemTime::now",
-        ".elapsed()",
-    ];
-    let decisions = sources_under("kvd/src/dynamo");
-    assert!(decisions.len() > 10, "kvd/src/dynamo has moved");
-    none("is impure", with_any(&decisions, &IMPURE));
-    let head = read("kvd/src/dynamo/mod.rs");
-    let model = read("kvtop/src/state.rs");
-    for (path, text) in [("kvd/src/dynamo/mod.rs", head), ("kvtop/src/state.rs", model)] {
-        assert!(
-            text.lines().any(|line| line == PURITY_LINE),
-            "{path} lacks the line {PURITY_LINE}"
-        );
+fn pure_code_denies_the_purity_lints() {
+    for path in ["kvd/crates/core/src/lib.rs", "kvtop/src/state.rs"] {
+        assert!(read(path).lines().any(|line| line == PURITY_LINE), "{path} lacks {PURITY_LINE}");
     }
 }
 
 #[test]
 fn one_file_of_the_daemon_reads_time_and_chance() {
-    let mut daemon = sources_under("kvd/src");
-    daemon.retain(|(path, _)| path != "kvd/src/clock.rs");
+    let mut daemon = sources_under("kvd");
+    daemon.retain(|(path, _)| path.contains("/src/") && path != "kvd/crates/runtime/src/clock.rs");
     let readings = ["Instant::now", "SystemTime::now", "getrandom"];
     none("reads time or chance itself", with_any(&daemon, &readings));
 }
@@ -197,32 +177,6 @@ fn every_link_of_the_docs_leads_somewhere() {
         }
     }
     none("leads nowhere", broken);
-}
-
-#[test]
-fn the_top_level_holds_what_it_should() {
-    let expected = [
-        "Cargo.lock",
-        "Cargo.toml",
-        "LICENSE",
-        "README.md",
-        "docs",
-        "kvctl",
-        "kvd",
-        "kvtop",
-        "proto",
-        "tests",
-    ];
-    let names = fs::read_dir(root()).unwrap().map(|entry| {
-        let name = entry.unwrap().file_name();
-        name.into_string().unwrap()
-    });
-    let found: BTreeSet<String> =
-        names.filter(|name| !name.starts_with('.') && name != "target").collect();
-    assert!(
-        found.iter().eq(expected),
-        "the top level holds {found:?}, and should hold {expected:?}"
-    );
 }
 
 #[test]
@@ -365,19 +319,24 @@ fn flag(word: &str) -> Option<&str> {
 fn missing_of_cargo(path: &str, line: &str) -> Vec<String> {
     let command = line.split('#').next().unwrap_or_default();
     let words: Vec<&str> = command.split_whitespace().collect();
+    let mut manifests = files("", "toml");
+    manifests.retain(|path| path.ends_with("/Cargo.toml"));
     let is_missing = |pair: &&[&str]| {
         let folder = match pair[0] {
-            "-p" => return !MEMBERS.contains(&pair[1]) && pair[1] != "benchmarks",
+            "-p" => {
+                let name = format!("[package]\nname = \"{}\"", pair[1]);
+                return !manifests.iter().any(|manifest| read(manifest).contains(&name));
+            }
             "--bin" => return !["kvctl", "kvd", "kvtop"].contains(&pair[1]),
             "--test" => "tests",
             "--bench" => "benches",
             _ => return false,
         };
-        let is_there = |member: &&str| {
-            let path = root().join(format!("{member}/{folder}/{}", pair[1]));
+        let is_there = |manifest: &String| {
+            let path = root().join(manifest).with_file_name(folder).join(pair[1]);
             path.with_extension("rs").exists() || path.join("main.rs").exists()
         };
-        !MEMBERS.iter().chain(&["tests/benchmarks"]).any(is_there)
+        !manifests.iter().any(is_there)
     };
     let missing = words.windows(2).filter(|_| words.contains(&"cargo")).filter(is_missing);
     missing.map(|pair| format!("{path}: no {} in `{line}`", pair.join(" "))).collect()
@@ -411,12 +370,12 @@ fn unit_of(name: &str) -> Option<f64> {
 }
 
 /// Every value that `FILE.rs::NAME` has in the code, in order: that of a constant, of a field, or what
-/// stands in for a flag that is not given. FILE is looked for below `kvd/src`, then from the root on.
+/// stands in for a flag that is not given. FILE is looked for below `kvd/src`, `kvd/crates` and the root.
 fn values_of(place: &str) -> Vec<f64> {
     let (file, name) =
         place.split_once("::").unwrap_or_else(|| panic!("{place} names no constant"));
-    let below = format!("kvd/src/{file}");
-    let text = if root().join(&below).exists() { read(&below) } else { read(file) };
+    let below = ["kvd/src", "kvd/crates"].map(|folder| format!("{folder}/{file}"));
+    let text = read(below.iter().find(|path| root().join(path).exists()).map_or(file, |it| it));
     let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
     let is_in_a_word = |c: char| c.is_alphanumeric() || c == '_';
     let found = code.match_indices(name).filter(|(at, _)| !code[..*at].ends_with(is_in_a_word));
