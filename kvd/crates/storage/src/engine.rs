@@ -7,34 +7,34 @@
 //! nothing lies any more are used again. A read looks into the recent layer, the frozen one, and the database, in that order.
 
 mod apply;
-mod arcs;
 mod ballots;
 mod batch;
 mod checkpoint;
-mod collecting;
-mod compacting;
 mod compaction;
+mod compactor;
+mod hint_arcs;
+mod hint_totals;
 mod hints;
 mod job;
-mod merging;
+mod merkle;
 mod open;
-mod pace;
 mod retire;
+mod run_merger;
 mod scan;
 mod sizes;
 mod state;
 mod store;
 #[cfg(test)]
 mod tests;
-mod totals;
-mod tree;
+mod throttle;
+mod value_log_gc;
 mod writer;
 
 pub use compaction::Compaction;
+pub use hint_totals::HintTotals;
 pub use job::{Answer, Decided, Made, Prepared};
+pub use merkle::{Digests, Left};
 pub use open::OpenError;
 pub use scan::Proven;
 pub use state::{Activity, StoreOptions};
 pub use store::{Encoded, Facts, Store};
-pub use totals::HintTotals;
-pub use tree::{Digests, Left};

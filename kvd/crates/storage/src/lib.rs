@@ -25,14 +25,14 @@ mod engine;
 mod error;
 pub mod identity;
 mod locks;
-pub mod recent;
+pub mod memtable;
 pub mod record;
 pub mod reserve;
 pub mod run;
+pub mod scan_chunk;
 pub mod segments;
 pub mod shards;
-pub mod sorted;
-pub mod stretch;
+pub mod sorted_map;
 pub mod wal;
 
 pub use engine::{

@@ -11,7 +11,7 @@ mod bulk;
 mod copy;
 mod derived;
 mod file;
-mod keys;
+mod key_filter;
 mod runs;
 mod tables;
 #[cfg(test)]
@@ -24,9 +24,9 @@ pub use runs::{MERGED_AT_ONCE, Merged, Merging};
 
 use super::disk::Disk;
 use super::locks::read;
-use super::recent::Layer;
+use super::memtable::Layer;
 use super::record::{self, Place};
-use super::stretch::{Stretch, Wanted};
+use super::scan_chunk::{Stretch, Wanted};
 use super::wal::Space;
 use bytes::Bytes;
 use kvd_core::quorum::scan::Order;

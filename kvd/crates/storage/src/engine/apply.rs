@@ -1,12 +1,12 @@
 //! What each kind of write that mints no dot makes of a record or a hint, within a group.
 
-use super::arcs::Change;
 use super::ballots::FACT_BALLOTS;
 use super::batch::Batch;
+use super::hint_arcs::Change;
+use super::hint_totals::hint_key;
 use super::job::{Decided, Moved};
 use super::retire;
 use super::state::Inner;
-use super::totals::hint_key;
 use crate::error::StoreError;
 use crate::locks::{lock, read};
 use crate::record::{self, BadRecord, Placed};

@@ -1,12 +1,12 @@
 //! A group of writes while it is made. Each sees those before it; nobody else does until it is on disk.
 
-use super::arcs::Change;
+use super::hint_arcs::Change;
+use super::hint_totals::HintTotals;
 use super::job::Synced;
 use super::state::Inner;
-use super::totals::HintTotals;
 use crate::error::StoreError;
 use crate::locks::lock;
-use crate::recent::Layer;
+use crate::memtable::Layer;
 use crate::record::{self, Placed};
 use crate::shards::{SHARDS, shard_of};
 use crate::wal::{Entry, Group, Space};

@@ -1,14 +1,14 @@
 //! The thread that brings frozen layers into the database, and then gives up their part of the
 //! log. Between them it works at a compaction, if there is one.
 
-use super::collecting::Need;
-use super::compacting::Compacting;
+use super::compactor::Compacting;
 use super::job::{Job, Synced, answer_all};
-use super::merging::Merging;
+use super::run_merger::Merging;
 use super::state::Inner;
+use super::value_log_gc::Need;
 use crate::error::StoreError;
 use crate::locks::{lock, read, write};
-use crate::recent::Layer;
+use crate::memtable::Layer;
 use crate::reserve;
 use crate::shards::{MERGED_AT_ONCE, SHARDS};
 use crate::wal::Spares;

@@ -1,14 +1,14 @@
 //! What this node keeps for others: hints, kept, delivered, dropped and counted.
 
+use super::hint_totals::{HintTotals, hint_key};
 use super::job::{Answer, Job};
 use super::state::{Inner, PAGE_BYTES_MAX};
 use super::store::Store;
-use super::totals::{HintTotals, hint_key};
 use crate::error::StoreError;
 use crate::locks::{lock, read};
 use crate::record;
+use crate::scan_chunk::{Stretch, Wanted};
 use crate::shards::{DatabaseError, UID_BYTES};
-use crate::stretch::{Stretch, Wanted};
 use crate::wal::Space;
 use bytes::Bytes;
 use kvd_core::health::lag::Kept;

@@ -1,17 +1,17 @@
 //! Opening a store: whose files they are, what the log still has to bring in, and the threads that
 //! work from then on.
 
-use super::arcs::Arcs;
 use super::ballots::{Ballots, FACT_BALLOTS};
+use super::hint_arcs::Arcs;
 use super::job::{QUEUE_KIB_MAX, QUEUE_WRITES_MAX};
 use super::state::{Activity, Checkpoint, Inner, StoreOptions};
 use super::store::Store;
 use super::writer::{FACT_CEILING, LOG_BYTES_A_LAYER_BYTE, Writer};
-use super::{checkpoint, collecting, totals};
+use super::{checkpoint, hint_totals, value_log_gc};
 use crate::disk::Disk;
 use crate::identity::{Directory, DirectoryError};
 use crate::locks::lock;
-use crate::recent::{Layer, Recent};
+use crate::memtable::{Layer, Recent};
 use crate::record;
 use crate::reserve::{self, Reserve};
 use crate::segments::Segments;
@@ -168,7 +168,7 @@ impl Store {
         options: &StoreOptions,
     ) -> Result<Self, DatabaseError> {
         let keys = shards.records()?;
-        let hints = totals::load(&shards, &layer)?;
+        let hints = hint_totals::load(&shards, &layer)?;
         let ceiling = match layer.facts.get(FACT_CEILING) {
             Some(ceiling) => Some(ceiling.clone()),
             None => shards.fact(FACT_CEILING)?,
@@ -226,7 +226,7 @@ impl Store {
         *lock(&inner.threads) = vec![
             thread("kvd-writer", move || writer.run(waiting)),
             thread("kvd-checkpoint", move || checkpoint::run(&checkpointer, &spares, &collect)),
-            thread("kvd-collector", move || collecting::run(&collector, &asked)),
+            thread("kvd-collector", move || value_log_gc::run(&collector, &asked)),
             thread("kvd-segments", move || keep_ready(&preparer, &more_spares, &when_taken)),
         ];
         Ok(Self { inner })

@@ -6,7 +6,7 @@ use super::store::Store;
 use crate::error::StoreError;
 use crate::locks::read;
 use crate::record;
-use crate::stretch::{LOOKS_MAX, Stretch, Wanted};
+use crate::scan_chunk::{LOOKS_MAX, Stretch, Wanted};
 use crate::wal::Space;
 use bytes::Bytes;
 use kvd_core::id::KeyspaceId;

@@ -4,7 +4,7 @@
 use super::store::Store;
 use crate::error::StoreError;
 use crate::record;
-use crate::stretch::{LOOKS_MAX, Wanted};
+use crate::scan_chunk::{LOOKS_MAX, Wanted};
 use kvd_core::id::KeyspaceId;
 use proto_base::token::Token;
 use std::collections::BTreeMap;

@@ -1,19 +1,19 @@
 //! What the handles and threads of one store have in common, and what is read through it.
 
-use super::arcs::Arcs;
 use super::ballots::Ballots;
 use super::compaction::Compaction;
+use super::hint_arcs::Arcs;
+use super::hint_totals::HintTotals;
 use super::job::{Answer, Job, QUEUE_KIB_MAX, Queued, Synced};
-use super::totals::HintTotals;
 use crate::disk::Disk;
 use crate::error::StoreError;
 use crate::locks::{lock, read};
-use crate::recent::Recent;
+use crate::memtable::Recent;
 use crate::record::{self, Place};
 use crate::reserve::{self, Reserve};
+use crate::scan_chunk::{Stretch, Wanted};
 use crate::segments::Segments;
 use crate::shards::{DatabaseError, SHARDS, Shards};
-use crate::stretch::{Stretch, Wanted};
 use crate::wal::{Space, is_segment};
 use bytes::Bytes;
 use kvd_core::id::{Incarnation, Uid};

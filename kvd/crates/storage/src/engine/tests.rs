@@ -1,11 +1,11 @@
 //! The store on a real directory.
 
 mod hints;
-mod merging;
+mod merkle;
 mod opening;
-mod placed;
+mod run_merger;
 mod scans;
-mod tree;
+mod value_log;
 
 use super::{OpenError, Store, StoreOptions};
 use crate::disk::RealDisk;

@@ -7,7 +7,7 @@ use super::apply::{
 use super::batch::Batch;
 use super::job::{Job, Prepared, Queued, Synced, answer_all};
 use super::state::Inner;
-use super::{pace, retire, totals};
+use super::{hint_totals, retire, throttle};
 use crate::error::StoreError;
 use crate::locks::{lock, read, write};
 use crate::record::{self, Placed};
@@ -50,7 +50,7 @@ pub(super) struct Writer {
     checkpoint_began: Instant,
     /// When it went on after the last group.
     went_on: Instant,
-    throttle: pace::Throttle,
+    throttle: throttle::Throttle,
     /// How long the next group waits for more writes.
     linger: Duration,
 }
@@ -65,7 +65,7 @@ impl Writer {
             fill: 0,
             checkpoint_began: clock::now(),
             went_on: clock::now(),
-            throttle: pace::Throttle::default(),
+            throttle: throttle::Throttle::default(),
             linger: Duration::ZERO,
         }
     }
@@ -272,7 +272,7 @@ impl Writer {
     /// Makes a group durable, and shows it to readers.
     fn commit(&mut self, store: &Inner, batch: &mut Batch) -> Result<(), StoreError> {
         for (target, totals) in batch.hints.clone() {
-            let (name, value) = totals::fact_of(target, totals);
+            let (name, value) = hint_totals::fact_of(target, totals);
             batch.fact(&name, value);
         }
         if batch.log.is_empty() {
@@ -288,7 +288,7 @@ impl Writer {
         let (segment, offset) = written.map_err(|error| store.stop(&error))?;
         let took = began.elapsed();
         store.activity.log.add(took);
-        self.linger = pace::linger(batch.written.len(), took);
+        self.linger = throttle::linger(batch.written.len(), took);
         store.activity.writes.add_many(batch.written.len() as u64);
         drop(writing);
         store.position.store(self.log.position(), Ordering::Release);
@@ -345,7 +345,7 @@ impl Writer {
         intent: &Intent,
         (now_ms, fresh_actor): (u64, Actor),
     ) -> Result<Prepared, StoreError> {
-        let hint_key = totals::hint_key(home, &record::stored_key(key));
+        let hint_key = hint_totals::hint_key(home, &record::stored_key(key));
         let hint = batch.newest(store, Space::Hints, &hint_key)?;
         let local = hint.and_then(|bytes| record::decode(&hint_key, bytes).ok());
         let incarnation = *read(&store.incarnation);
@@ -404,7 +404,7 @@ impl Writer {
             // The one before is under way, and there is still room.
             checkpoint.next.extend(asked);
             if merges.is_zero() {
-                let pause = pace::pause(taken, left, self.checkpoint_began.elapsed());
+                let pause = throttle::pause(taken, left, self.checkpoint_began.elapsed());
                 drop(store.checkpoint_changed.wait_timeout(checkpoint, pause));
             }
             return;

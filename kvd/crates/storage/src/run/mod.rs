@@ -12,7 +12,7 @@ mod filter;
 
 pub use filter::{SharedFilter, hash};
 
-use super::sorted::head;
+use super::sorted_map::head;
 use bytes::{Buf, BufMut, Bytes};
 use filter::Filter;
 

@@ -16,7 +16,7 @@ use super::{
 };
 use crate::disk::{Backend, Disk};
 use crate::locks;
-use crate::recent::Layer;
+use crate::memtable::Layer;
 use crate::wal::Space;
 use bytes::Bytes;
 use redb::{ReadableDatabase, ReadableTable, ReadableTableMetadata, WriteTransaction};

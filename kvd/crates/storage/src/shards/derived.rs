@@ -3,7 +3,7 @@
 
 use super::runs::{self, RUNS};
 use super::{DatabaseError, Shards, guarded, shard_of, tables};
-use crate::stretch::Wanted;
+use crate::scan_chunk::Wanted;
 use crate::wal::Space;
 use bytes::Bytes;
 use kvd_core::id::KeyspaceId;

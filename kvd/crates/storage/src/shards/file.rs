@@ -1,6 +1,6 @@
 //! One file of the database: how it is opened, and how a checkpoint brings its part of a layer into it.
 
-use super::keys::{self, Keys};
+use super::key_filter::{self, Keys};
 use super::runs::{self, RUNS, Runs};
 use super::view::View;
 use super::{
@@ -9,7 +9,7 @@ use super::{
 };
 use crate::disk::{Backend, Disk};
 use crate::locks::{lock, read, write};
-use crate::recent::Layer;
+use crate::memtable::Layer;
 use crate::wal::Space;
 use redb::{Database, ReadableDatabase, Table, WriteTransaction};
 use std::io;
@@ -207,7 +207,7 @@ pub(super) fn open_shard(
     }
     let open = || -> Result<Shard, DatabaseError> {
         let mut builder = redb::Builder::new();
-        let filter_bytes = cache_bytes / keys::CACHE_PART;
+        let filter_bytes = cache_bytes / key_filter::CACHE_PART;
         builder.set_cache_size(cache_bytes - 2 * filter_bytes);
         let path = format!("{}/{name}", disk.place());
         builder.set_repair_callback(move |repair| {

@@ -10,7 +10,7 @@ use super::view::View;
 use super::{DatabaseError, Shard};
 use crate::record;
 use crate::run::{Block, Head, Writer};
-use crate::stretch::{LOOKS_MAX, Stretch, Wanted};
+use crate::scan_chunk::{LOOKS_MAX, Stretch, Wanted};
 use bytes::Bytes;
 use kvd_core::quorum::scan::Order;
 use kvd_runtime::clock;

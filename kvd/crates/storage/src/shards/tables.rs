@@ -7,7 +7,7 @@ use super::DatabaseError;
 use super::bulk::{self, Entry, Method};
 use super::runs::RUNS;
 use crate::record::{self, Derived, Place};
-use crate::stretch::LOOKS_MAX;
+use crate::scan_chunk::LOOKS_MAX;
 use crate::wal::{self, Space};
 use bytes::{Buf, Bytes};
 use kvd_core::repair::merkle::{LEAF_BITS, Leaf, Span};

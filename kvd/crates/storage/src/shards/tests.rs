@@ -2,8 +2,8 @@
 
 use super::{Copy, SHARDS, Shards, shard_of};
 use crate::disk::RealDisk;
-use crate::recent::Layer;
-use crate::stretch::Wanted;
+use crate::memtable::Layer;
+use crate::scan_chunk::Wanted;
 use crate::wal::{Entry, Space, entry_bytes};
 use crate::{record, run};
 use bytes::Bytes;

@@ -5,7 +5,7 @@ use super::tables::{self, table};
 use super::{DatabaseError, OpenTable, Shard, leaf_of};
 use crate::record::{self, Place};
 use crate::run::{self, SharedFilter};
-use crate::stretch::{LOOKS_MAX, Stretch, Wanted};
+use crate::scan_chunk::{LOOKS_MAX, Stretch, Wanted};
 use crate::wal::Space;
 use bytes::Bytes;
 use kvd_core::quorum::scan::Order;

@@ -2,8 +2,8 @@
 //! database will have it.
 //! An empty record says that a key is gone, though the database may still have it.
 
-use super::sorted::Sorted;
-use super::stretch::{Stretch, Wanted};
+use super::scan_chunk::{Stretch, Wanted};
+use super::sorted_map::Sorted;
 use super::wal::{Entry, Space};
 use bytes::Bytes;
 use kvd_core::quorum::scan::Order;

@@ -8,7 +8,7 @@ use crate::error::StoreError;
 use crate::locks::lock;
 use crate::shards::{self, DatabaseError};
 use crate::wal::{self, Entry, Space};
-use crate::{record, sorted};
+use crate::{record, sorted_map};
 use bytes::Bytes;
 use kvd_runtime::clock;
 use std::collections::{BTreeMap, BTreeSet};
@@ -264,7 +264,7 @@ pub(super) fn lying_in(store: &Inner, segment: u64) -> Result<Vec<Moved>, Databa
         tracing::warn!(segment, %error, "a part of the log cannot be read");
         return Ok(Vec::new());
     }
-    there.sort_by_cached_key(|(_, key, ..)| sorted::head(key)); // a page of the database is read once
+    there.sort_by_cached_key(|(_, key, ..)| sorted_map::head(key)); // a page of the database is read once
     let mut lying = Vec::new();
     for of in [Space::Records, Space::Hints] {
         let there = || there.iter().filter(|(space, ..)| *space == of);

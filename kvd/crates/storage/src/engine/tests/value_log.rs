@@ -2,8 +2,8 @@
 
 use super::{OPTIONS, key, let_go, open, put};
 use crate::engine::Store;
-use crate::engine::collecting::{lying_in, whole_lying_in};
 use crate::engine::job::Job;
+use crate::engine::value_log_gc::{lying_in, whole_lying_in};
 use crate::error::StoreError;
 use crate::identity::STORE_DIR;
 use crate::record;

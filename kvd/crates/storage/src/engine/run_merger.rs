@@ -1,7 +1,7 @@
 //! Runs of the database on their way into its tables, a piece at a time, between checkpoints. Who asked for
 //! everything to be in the tables is told when it is.
 
-use super::compacting::Compacting;
+use super::compactor::Compacting;
 use super::job::{Synced, answer_all};
 use super::state::Inner;
 use crate::error::StoreError;

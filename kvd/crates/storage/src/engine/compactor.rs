@@ -6,7 +6,7 @@ use super::state::Inner;
 use crate::disk::{Room, is_full};
 use crate::error::StoreError;
 use crate::locks::lock;
-use crate::recent::Layer;
+use crate::memtable::Layer;
 use crate::shards::{Brought, Copy, DatabaseError, Merged, SHARDS, shard_name};
 use kvd_runtime::clock;
 use std::io;

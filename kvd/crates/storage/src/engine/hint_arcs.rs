@@ -4,9 +4,9 @@
 //! The writer alone counts: what it writes from the start on, and page by page what was there
 //! before. So no hint is counted twice or not at all, whatever is written while that goes on.
 
-use super::totals::{HintTotals, parse_hint_key};
+use super::hint_totals::{HintTotals, parse_hint_key};
 use crate::record;
-use crate::stretch::Stretch;
+use crate::scan_chunk::Stretch;
 use bytes::Bytes;
 use kvd_core::health::arc::ARC_BITS;
 use kvd_core::health::lag::Kept;
@@ -157,7 +157,7 @@ impl Progress {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::totals::hint_key;
+    use crate::engine::hint_totals::hint_key;
     use crate::record::stored_place;
     use kvd_core::id::KeyspaceId;
     use proto_base::token::Token;

@@ -4,7 +4,7 @@
 use super::store::Store;
 use crate::error::StoreError;
 use crate::record::{self, Derived};
-use crate::stretch::{LOOKS_MAX, Wanted};
+use crate::scan_chunk::{LOOKS_MAX, Wanted};
 use crate::wal::Space;
 use bytes::Bytes;
 use kvd_core::id::KeyspaceId;

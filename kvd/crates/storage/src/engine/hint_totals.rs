@@ -1,6 +1,6 @@
 //! How much is kept for each other node, and under which keys its hints are.
 
-use crate::recent::Layer;
+use crate::memtable::Layer;
 use crate::record;
 use crate::shards::{DatabaseError, Shards, UID_BYTES};
 use bytes::{Buf, BufMut, Bytes};
