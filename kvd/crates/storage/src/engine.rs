@@ -1,10 +1,12 @@
-//! The store: opens, reads, and hands writes to the writer.
+//! The storage engine: the read path, group commit and the background threads.
 //!
-//! All waiting writes are taken together: read, merged, appended to the log with one sync, and put
-//! into the recent layer; then each caller is answered. An idle store commits a lone write at once,
-//! a busy one waits a moment for more. When the recent layer has grown enough, or is old enough, it is frozen and
-//! a second thread brings it into the database while writes go on; then the parts of the log in which
-//! nothing lies any more are used again. A read looks into the recent layer, the frozen one, and the database, in that order.
+//! The writer takes all queued writes as one commit group. It merges each with the stored record,
+//! appends the group to the log with one sync, inserts it into the active memtable, and then responds.
+//! An idle store commits a single write immediately, and a busy one waits briefly for more.
+//!
+//! When the active memtable is large or old enough, it is frozen and the checkpoint thread flushes it
+//! to the database while writes continue. Log segments without live records are then recycled. A read
+//! checks the active memtable, the frozen memtable and the database, in that order.
 
 mod apply;
 mod ballots;

@@ -1,24 +1,27 @@
-//! Bytes on disk: what the rest of kvd may ask of storage.
+//! The storage engine: a write-ahead log that also serves as the value log, memtables, and a sharded
+//! B-tree database with one level of sorted runs.
 //!
-//! | file | noun |
+//! | Module | Contents |
 //! |---|---|
-//! | `identity` | the data directory: lock, who lives in it, which life this is |
-//! | `record` | the bytes of one record (pure) |
-//! | `engine` | the store: reads, and the one writer that makes groups of writes durable |
-//! | `wal` | the write-ahead log: one write and one sync for a group |
-//! | `segments` | its segments as readers have them: large records stay there |
-//! | `recent` | what is in the log and not yet in the database |
-//! | `sorted` | records in the order of their keys, in memory |
-//! | `stretch` | what is found of a range of records |
-//! | `run` | the bytes of a sorted run of records (pure) |
-//! | `shards` | the database: one redb file for each range of tokens |
-//! | `reserve` | room on the disk for when there is none |
-//! | `disk` | the files, as the log and the database see them |
+//! | [`identity`] | The data directory: its lock, the node's identity and the boot ID |
+//! | `engine` | The [`Store`]: reads, group commit, checkpoints and value-log garbage collection |
+//! | [`record`] | The record format (pure) |
+//! | [`wal`] | The write-ahead log |
+//! | [`segments`] | Read access to the log segments that hold large records |
+//! | [`memtable`] | Records that are in the log but not yet in the database |
+//! | [`sorted_map`] | The in-memory map behind a memtable |
+//! | [`scan_chunk`] | One bounded step of a range scan |
+//! | [`run`] | The format of a sorted run (pure) |
+//! | [`shards`] | The database: one redb file for each token range |
+//! | [`reserve`] | Disk space reserved for when the disk is full |
+//! | [`disk`] | The file interface, which tests replace with a simulated disk |
 //!
-//! **Invariant: a write is answered only when it is fsynced.** **Invariant: any error of the disk
-//! stops the store for good**: the write in hand may or may not be on disk, and a database handle
-//! that has failed once proves nothing any more. The process says why and exits; the next start
-//! is another incarnation.
+//! Two invariants hold throughout:
+//!
+//! - A write is acknowledged only after it has been synced.
+//! - Any disk error stops the store permanently. The write in progress may or may not be on disk, and
+//!   a database handle cannot be trusted after a failure. The process logs the error and exits, and
+//!   its next start begins a new incarnation.
 
 pub mod disk;
 mod engine;

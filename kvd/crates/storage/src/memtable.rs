@@ -1,8 +1,9 @@
-//! What is in the log and not yet in the database: the newest state of each key written lately, as the
-//! database will have it.
-//! An empty record says that a key is gone, though the database may still have it.
+//! The memtables: the latest state of each key that is in the log but not yet in the database.
+//!
+//! Writes go to the active memtable. A checkpoint freezes it and flushes it to the database. An empty
+//! record marks a removed key, which the database may still contain.
 
-use super::scan_chunk::{Stretch, Wanted};
+use super::scan_chunk::{ScanChunk, ScanFilter};
 use super::sorted_map::Sorted;
 use super::wal::{Entry, Space};
 use bytes::Bytes;
@@ -16,7 +17,7 @@ const ENTRY_BYTES: usize = 160;
 
 /// The newest state of some keys and facts.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub struct Layer {
+pub struct Memtable {
     /// Stored key → record.
     pub records: Sorted,
     /// Uid and stored key → record.
@@ -26,7 +27,7 @@ pub struct Layer {
     bytes: usize,
 }
 
-impl Layer {
+impl Memtable {
     /// Takes in one more entry, over an older one of the same key.
     pub fn insert(&mut self, entry: Entry) {
         match entry {
@@ -66,16 +67,16 @@ impl Layer {
     }
 }
 
-/// The layer that grows, and the one that is being brought into the database.
+/// The active memtable, and the frozen one that is being flushed.
 #[derive(Debug, Default)]
-pub struct Recent {
+pub struct Memtables {
     /// What was written since the last freeze.
-    pub active: Layer,
+    pub active: Memtable,
     /// What is being checkpointed.
-    pub frozen: Option<Arc<Layer>>,
+    pub frozen: Option<Arc<Memtable>>,
 }
 
-impl Recent {
+impl Memtables {
     /// A key's newest record.
     pub fn record(&self, space: Space, key: &[u8]) -> Option<&Bytes> {
         let frozen = || self.frozen.as_ref()?.of(space).get(key);
@@ -90,17 +91,17 @@ impl Recent {
 
     /// What a space has in a range of what is wanted, up to `limit` records. The range is not of those
     /// that end before they start.
-    pub fn stretch(
+    pub fn scan_chunk(
         &self,
         space: Space,
         range: (&[u8], Bound<&[u8]>),
-        wanted: Wanted<'_>,
+        wanted: ScanFilter<'_>,
         limit: usize,
-    ) -> Stretch {
+    ) -> ScanChunk {
         let (start, end) = range;
-        let of = |layer: &Layer| {
-            let records = layer.of(space).range(start, end);
-            Stretch::of(records, wanted, limit)
+        let of = |memtable: &Memtable| {
+            let records = memtable.of(space).range(start, end);
+            ScanChunk::of(records, wanted, limit)
         };
         match &self.frozen {
             Some(frozen) => of(&self.active).over(of(frozen), Order::Ascending),
@@ -109,12 +110,12 @@ impl Recent {
     }
 
     /// The records from stored key `low` on to `high`, which is above it, in this order: up to `limit`.
-    pub fn walk(&self, (low, high): (&[u8], &[u8]), order: Order, limit: usize) -> Stretch {
-        let of = |layer: &Layer| {
-            let records = layer.records.range(low, Bound::Excluded(high));
+    pub fn walk(&self, (low, high): (&[u8], &[u8]), order: Order, limit: usize) -> ScanChunk {
+        let of = |memtable: &Memtable| {
+            let records = memtable.records.range(low, Bound::Excluded(high));
             match order {
-                Order::Ascending => Stretch::of(records, Wanted::All, limit),
-                Order::Descending => Stretch::of(records.rev(), Wanted::All, limit),
+                Order::Ascending => ScanChunk::of(records, ScanFilter::All, limit),
+                Order::Descending => ScanChunk::of(records.rev(), ScanFilter::All, limit),
             }
         };
         match &self.frozen {
@@ -128,24 +129,24 @@ impl Recent {
 mod tests {
     use super::*;
 
-    fn insert(layer: &mut Layer, key: &str, value: &str) {
+    fn insert(memtable: &mut Memtable, key: &str, value: &str) {
         let (key, value) = (Bytes::from(key.to_owned()), Bytes::from(value.to_owned()));
-        layer.insert(Entry::Record { space: Space::Records, key, value });
+        memtable.insert(Entry::Record { space: Space::Records, key, value });
     }
 
     #[test]
-    fn the_growing_layer_lies_over_the_frozen_one() {
-        let (mut active, mut frozen) = (Layer::default(), Layer::default());
+    fn the_active_memtable_shadows_the_frozen_one() {
+        let (mut active, mut frozen) = (Memtable::default(), Memtable::default());
         insert(&mut frozen, "a", "old");
         insert(&mut frozen, "c", "3");
         insert(&mut active, "a", "new");
         insert(&mut active, "b", "2");
-        let recent = Recent { active, frozen: Some(Arc::new(frozen)) };
-        assert_eq!(recent.record(Space::Records, b"a").unwrap(), "new");
-        assert_eq!(recent.record(Space::Records, b"c").unwrap(), "3");
+        let memtables = Memtables { active, frozen: Some(Arc::new(frozen)) };
+        assert_eq!(memtables.record(Space::Records, b"a").unwrap(), "new");
+        assert_eq!(memtables.record(Space::Records, b"c").unwrap(), "3");
         let values = |start: &[u8]| -> Vec<Bytes> {
             let range = (start, Bound::Unbounded);
-            let found = recent.stretch(Space::Records, range, Wanted::All, 9);
+            let found = memtables.scan_chunk(Space::Records, range, ScanFilter::All, 9);
             found.records.into_iter().map(|(_, value)| value).collect()
         };
         assert_eq!(values(b""), ["new", "2", "3"]);
@@ -154,9 +155,9 @@ mod tests {
 
     #[test]
     fn bytes_count_each_key_once() {
-        let mut layer = Layer::default();
-        insert(&mut layer, "key", "12345");
-        insert(&mut layer, "key", "1");
-        assert_eq!(layer.bytes(), ENTRY_BYTES + 4);
+        let mut memtable = Memtable::default();
+        insert(&mut memtable, "key", "12345");
+        insert(&mut memtable, "key", "1");
+        assert_eq!(memtable.bytes(), ENTRY_BYTES + 4);
     }
 }

@@ -154,12 +154,12 @@ impl Reserve {
     }
 }
 
-/// What bringing a layer of so many bytes into the database may take, bytes.
-pub fn checkpoint_bytes(layer_bytes: usize) -> u64 {
-    GROWTH * layer_bytes as u64
+/// What bringing a memtable of so many bytes into the database may take, bytes.
+pub fn checkpoint_bytes(memtable_bytes: usize) -> u64 {
+    GROWTH * memtable_bytes as u64
 }
 
-/// A layer at its largest, and some of the log; little of a small disk. 0 where nothing is known.
+/// A memtable at its largest, and some of the log; little of a small disk. 0 where nothing is known.
 fn size(room: Room, write_buffer_bytes: u64) -> u64 {
     match room.total_bytes {
         0 => 0,
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn it_holds_a_layer_and_some_log_and_little_of_a_small_disk() {
+    fn it_holds_a_memtable_and_some_log_and_little_of_a_small_disk() {
         assert_eq!(size(room(1 << 20, 0), 32 * MIB), 128 * MIB);
         assert_eq!(size(room(2000, 0), 32 * MIB), 40 * MIB);
         assert_eq!(size(room(100, 0), 32 * MIB), 32 * MIB);

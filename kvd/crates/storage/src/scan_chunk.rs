@@ -1,6 +1,7 @@
-//! A stretch of records in key order: which of them are wanted, what was found, and how far it was
-//! looked. Keyspaces lie mixed by token, so what one holds is often a few records among many of
-//! others: of those only the keys are looked at.
+//! One bounded step of a range scan: its filter, the matching records and the position to resume from.
+//!
+//! Keyspaces are interleaved by token, so a scan may pass many records of other keyspaces for each
+//! match. It reads only the keys of those records.
 
 use super::record;
 use bytes::Bytes;
@@ -8,43 +9,43 @@ use kvd_core::id::KeyspaceId;
 use kvd_core::quorum::scan::Order;
 use std::collections::BTreeMap;
 
-/// A stretch ends after so many records looked at, whether or not they were wanted.
+/// The maximum number of records examined for one chunk, whether or not they match.
 pub const LOOKS_MAX: usize = 16 * 1024;
 
-/// Which records of a range are wanted.
+/// Selects the records that a scan returns.
 #[derive(Clone, Copy, Debug)]
-pub enum Wanted<'a> {
-    /// All of them.
+pub enum ScanFilter<'a> {
+    /// Every record.
     All,
-    /// Those of a keyspace whose keys start so.
-    Of(KeyspaceId, &'a [u8]),
+    /// The records of a keyspace whose keys have this prefix.
+    Prefix(KeyspaceId, &'a [u8]),
 }
 
-impl Wanted<'_> {
-    /// Whether the record under this stored key is.
+impl ScanFilter<'_> {
+    /// Whether the record under this stored key matches.
     pub fn takes(self, stored_key: &[u8]) -> bool {
         match self {
             Self::All => true,
-            Self::Of(keyspace, prefix) => record::parse_key(stored_key)
+            Self::Prefix(keyspace, prefix) => record::parse_key(stored_key)
                 .is_some_and(|(_, of, key)| of == keyspace && key.starts_with(prefix)),
         }
     }
 }
 
-/// What was found of a range.
+/// The matching records in the first part of a range.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub struct Stretch {
+pub struct ScanChunk {
     /// Stored keys and records, in the order of the range. An empty record says that the key is gone.
     pub records: Vec<(Bytes, Bytes)>,
     /// The last key looked at; `None`: the range was looked through.
     pub through: Option<Bytes>,
 }
 
-impl Stretch {
+impl ScanChunk {
     /// What `records`, which are in order, have of what is wanted, up to `limit` of them.
     pub fn of<'a>(
         records: impl Iterator<Item = (&'a Bytes, &'a Bytes)>,
-        wanted: Wanted<'_>,
+        wanted: ScanFilter<'_>,
         limit: usize,
     ) -> Self {
         let mut found = Self::default();
@@ -99,13 +100,13 @@ impl Stretch {
 mod tests {
     use super::*;
 
-    fn of(names: &str, limit: usize) -> Stretch {
+    fn of(names: &str, limit: usize) -> ScanChunk {
         let records: BTreeMap<Bytes, Bytes> = names
             .split_whitespace()
             .map(|name| name.split_at(1))
             .map(|(key, value)| (key.to_owned().into(), value.to_owned().into()))
             .collect();
-        Stretch::of(records.iter(), Wanted::All, limit)
+        ScanChunk::of(records.iter(), ScanFilter::All, limit)
     }
 
     #[test]
@@ -122,14 +123,14 @@ mod tests {
             let mut records = of(names, 9).records;
             records.reverse();
             let through = Some(Bytes::from(through.to_owned())).filter(|it| !it.is_empty());
-            Stretch { records, through }
+            ScanChunk { records, through }
         };
         let over = down("a2 d2", "").over(down("c1 d1", "c"), Order::Descending);
         assert_eq!(over, down("c1 d2", "c"));
     }
 
     #[test]
-    fn a_stretch_is_cut_where_it_is_long_enough_and_says_so() {
+    fn a_chunk_is_cut_at_the_byte_limit_and_records_where_to_resume() {
         let mut cut = of("a1 b22 c333 d4", 9);
         cut.cut(3, |_, value| value.len());
         assert_eq!((cut.records, cut.through), (of("a1 b22", 9).records, Some("b".into())));
@@ -149,7 +150,7 @@ mod tests {
         let others = (0..LOOKS_MAX as u32 - 2).map(|number| of(2, &number.to_be_bytes()));
         let records: BTreeMap<Bytes, Bytes> =
             others.chain(ours.clone()).chain([of(3, b"order/1"), of(4, b"user/3")]).collect();
-        let found = Stretch::of(records.iter(), Wanted::Of(KeyspaceId(3), b"user/"), 9);
+        let found = ScanChunk::of(records.iter(), ScanFilter::Prefix(KeyspaceId(3), b"user/"), 9);
         assert_eq!(found.records, ours[..1]);
         assert_eq!(found.through.as_ref(), Some(&ours[0].0));
     }

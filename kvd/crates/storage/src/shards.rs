@@ -1,10 +1,10 @@
 //! The database: one redb file for each range of tokens. Nothing outside this file and `disk`
 //! knows redb.
 //!
-//! It is written only by checkpoints, whole layers at a time and in key order, with redb's own
+//! It is written only by checkpoints, whole memtables at a time and in key order, with redb's own
 //! durable commit and quick repair: a database that was killed opens at once. Several files, since
 //! redb has one writer a file, and so that a file can be compacted by writing it anew (`copy`) with
-//! little room. A layer goes into the tables at once if it is much beside what is there, and else beside
+//! little room. A memtable goes into the tables at once if it is much beside what is there, and else beside
 //! them, as a run (`runs`), until there is more of it.
 
 mod bulk;
@@ -24,9 +24,9 @@ pub use runs::{MERGED_AT_ONCE, Merged, Merging};
 
 use super::disk::Disk;
 use super::locks::read;
-use super::memtable::Layer;
+use super::memtable::Memtable;
 use super::record::{self, Place};
-use super::scan_chunk::{Stretch, Wanted};
+use super::scan_chunk::{ScanChunk, ScanFilter};
 use super::wal::Space;
 use bytes::Bytes;
 use kvd_core::quorum::scan::Order;
@@ -81,7 +81,7 @@ pub struct Shards {
 
 type OpenTable = ReadOnlyTable<&'static [u8], &'static [u8]>;
 
-/// Where a checkpoint has brought the records of a layer.
+/// Where a checkpoint has brought the records of a memtable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Brought {
     /// Into the table, or there were none.
@@ -275,13 +275,13 @@ impl Shards {
 
     /// What a space has in a range of what is wanted, up to `limit` records or about `bytes_max`. A
     /// range of hints must be of one node's, or they do not ascend.
-    pub fn stretch(
+    pub fn scan_chunk(
         &self,
         space: Space,
         range: (&[u8], Bound<&[u8]>),
-        wanted: Wanted<'_>,
+        wanted: ScanFilter<'_>,
         (limit, bytes_max): (usize, usize),
-    ) -> Result<Stretch, DatabaseError> {
+    ) -> Result<ScanChunk, DatabaseError> {
         let (start, end) = range;
         // The hints of one node are in all files.
         let (last_shard, last_leaf) = match (space, end) {
@@ -291,11 +291,11 @@ impl Shards {
             _ => (SHARDS - 1, LEAVES - 1),
         };
         guarded(|| {
-            let (mut found, mut bytes) = (Stretch::default(), 0);
+            let (mut found, mut bytes) = (ScanChunk::default(), 0);
             for index in shard_of(space, start)..=last_shard {
                 let shard = self.shard(index);
                 let left = (limit - found.records.len(), bytes_max - bytes);
-                let more = shard.view(space)?.stretch(range, wanted, left, last_leaf)?;
+                let more = shard.view(space)?.scan_chunk(range, wanted, left, last_leaf)?;
                 bytes +=
                     more.records.iter().map(|(key, it)| record::length(key, it)).sum::<usize>();
                 found.records.extend(more.records);
@@ -321,7 +321,7 @@ impl Shards {
         (low, high): (&[u8], &[u8]),
         order: Order,
         (limit, bytes_max): (usize, usize),
-    ) -> Result<Stretch, DatabaseError> {
+    ) -> Result<ScanChunk, DatabaseError> {
         let shard = self.shard(shard_of(Space::Records, low));
         guarded(|| shard.view(Space::Records)?.walk((low, high), order, (limit, bytes_max)))
     }
@@ -357,16 +357,16 @@ impl Shards {
         })
     }
 
-    /// How many records each file has with this layer, if it has so many without.
+    /// How many records each file has with this memtable, if it has so many without.
     pub fn records_with(
         &self,
-        layer: &Layer,
+        memtable: &Memtable,
         mut records: [u64; SHARDS],
     ) -> Result<[u64; SHARDS], DatabaseError> {
         guarded(|| {
             for (index, shard) in self.all().enumerate() {
                 let view = shard.view(Space::Records)?;
-                for (key, value) in part(layer, Space::Records, index) {
+                for (key, value) in part(memtable, Space::Records, index) {
                     match (view.record(key)?.is_some(), value.is_empty()) {
                         (false, false) => records[index] += 1,
                         (true, true) => records[index] -= 1,
@@ -417,34 +417,34 @@ impl Shards {
         guarded(|| self.shard(merging.index).merge(merging))
     }
 
-    /// Brings a layer, which holds everything of the log through segment `through`, to disk, in pieces: what
+    /// Brings a memtable, which holds everything of the log through segment `through`, to disk, in pieces: what
     /// else is synced meanwhile waits for one of them. `records`: how many each file then has.
     ///
     /// A crash in between leaves some files, or parts of one, ahead of others. That is well: the log is
     /// given up only when all are done, and replaying it writes the same states again.
     pub fn checkpoint(
         &self,
-        layer: &Layer,
+        memtable: &Memtable,
         through: u64,
         records: [u64; SHARDS],
     ) -> Result<[Brought; SHARDS], DatabaseError> {
         guarded(|| {
             let mut into = [Brought::IntoTable; SHARDS];
             for (index, shard) in self.all().enumerate() {
-                into[index] = shard.take_in((layer, index), through, records[index])?;
+                into[index] = shard.take_in((memtable, index), through, records[index])?;
             }
             Ok(into)
         })
     }
 }
 
-/// What a layer has of a space for one file.
-fn part(layer: &Layer, space: Space, index: usize) -> impl Iterator<Item = (&[u8], &[u8])> {
+/// What a memtable has of a space for one file.
+fn part(memtable: &Memtable, space: Space, index: usize) -> impl Iterator<Item = (&[u8], &[u8])> {
     let is_ours = move |key: &[u8]| shard_of(space, key) == index;
     // Its records are side by side; hints are sorted by the node they are for.
     let first = [(index << SHARD_SHIFT) as u8];
     let start: &[u8] = if space == Space::Records && index > 0 { &first } else { &[] };
-    let records = layer.of(space).range(start, Bound::Unbounded);
+    let records = memtable.of(space).range(start, Bound::Unbounded);
     let records = records.take_while(move |(key, _)| space == Space::Hints || is_ours(key));
     let records = records.filter(move |(key, _)| is_ours(key));
     records.map(|(key, value)| (&key[..], &value[..]))

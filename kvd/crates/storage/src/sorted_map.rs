@@ -1,6 +1,7 @@
-//! Records in the order of their keys. The first bytes of each key, its token in most, lie in the map itself:
-//! there nearly all comparisons end, and the key need not be fetched from elsewhere in memory. Most keys that are
-//! looked for are not there, and a look at one bit says so.
+//! The in-memory sorted map behind a memtable.
+//!
+//! The map stores the first 16 bytes of each key inline. They are usually the token, so most comparisons
+//! finish without following a pointer. A bitmap rejects most lookups of absent keys.
 
 use bytes::Bytes;
 use std::borrow::Borrow;

@@ -132,8 +132,8 @@ pub(super) fn forget_ballots(store: &Inner, batch: &mut Batch, through: u64) {
 /// has come meanwhile. In the log it is a write like any other: what comes after it is newer.
 pub(super) fn shift(store: &Inner, batch: &mut Batch, it: Moved) -> Result<(), StoreError> {
     let Moved { space, key, place, record, as_of } = it;
-    let is_recent = batch.layer.of(space).contains_key(&key)
-        || read(&store.recent).record(space, &key).is_some();
+    let is_recent = batch.memtable.of(space).contains_key(&key)
+        || read(&store.memtables).record(space, &key).is_some();
     // Whatever came since and is not recent any more was brought in since.
     if !is_recent && as_of == Some(store.brought_in.load(Ordering::Acquire)) {
         batch.write(space, key, record);

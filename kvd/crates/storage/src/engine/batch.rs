@@ -6,7 +6,7 @@ use super::job::Synced;
 use super::state::Inner;
 use crate::error::StoreError;
 use crate::locks::lock;
-use crate::memtable::Layer;
+use crate::memtable::Memtable;
 use crate::record::{self, Placed};
 use crate::shards::{SHARDS, shard_of};
 use crate::wal::{Entry, Group, Space};
@@ -20,7 +20,7 @@ use tokio::sync::oneshot;
 #[derive(Default)]
 pub(super) struct Batch {
     pub(super) log: Group,
-    pub(super) layer: Layer,
+    pub(super) memtable: Memtable,
     /// All of it in order, each with where in the group its value begins.
     pub(super) written: Vec<(Entry, u64)>,
     /// By how many records each file of the database grows; the numbers wrap.
@@ -45,7 +45,7 @@ impl Batch {
         key: &Bytes,
         without_values: impl FnOnce(&Placed) -> Option<Object>,
     ) -> Result<Option<Object>, StoreError> {
-        if !self.layer.records.contains_key(key) {
+        if !self.memtable.records.contains_key(key) {
             let stored = store.stored(Space::Records, key).map_err(|error| store.stop(&error))?;
             let Some(stored) = stored else { return Ok(None) };
             let placed = record::placed(key, &stored);
@@ -67,7 +67,7 @@ impl Batch {
         space: Space,
         key: &Bytes,
     ) -> Result<Option<Bytes>, StoreError> {
-        match self.layer.of(space).get(key) {
+        match self.memtable.of(space).get(key) {
             Some(bytes) => Ok(Some(bytes.clone()).filter(|bytes| !bytes.is_empty())),
             None => store.stored(space, key).map_err(|error| store.stop(&error)),
         }
@@ -118,7 +118,7 @@ impl Batch {
         let within = self.log.record(space, &key, &value);
         let entry = Entry::Record { space, key, value };
         self.written.push((entry.clone(), within));
-        self.layer.insert(entry);
+        self.memtable.insert(entry);
     }
 
     /// How much is kept for a node, this group included.

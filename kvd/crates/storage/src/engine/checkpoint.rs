@@ -1,14 +1,14 @@
-//! The thread that brings frozen layers into the database, and then gives up their part of the
-//! log. Between them it works at a compaction, if there is one.
+//! The checkpoint thread. It flushes frozen memtables to the database and recycles their log segments.
+//! Between checkpoints it merges sorted runs and advances any compaction.
 
-use super::compactor::Compacting;
+use super::compactor::Compactor;
 use super::job::{Job, Synced, answer_all};
-use super::run_merger::Merging;
+use super::run_merger::RunMerger;
 use super::state::Inner;
-use super::value_log_gc::Need;
+use super::value_log_gc::GcReason;
 use crate::error::StoreError;
 use crate::locks::{lock, read, write};
-use crate::memtable::Layer;
+use crate::memtable::Memtable;
 use crate::reserve;
 use crate::shards::{MERGED_AT_ONCE, SHARDS};
 use crate::wal::Spares;
@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 /// At least so often it is looked whether anybody still holds the store.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// A recent layer is checkpointed when it is so old, however small.
+/// An active memtable is checkpointed when it is so old, however small.
 const CHECKPOINT_EVERY: Duration = Duration::from_secs(60);
 
 /// Where room is needed at once, what was deleted since is looked for so often: that takes a checkpoint.
@@ -31,7 +31,7 @@ const COLLECT_EVERY: Duration = Duration::from_secs(5);
 /// How far checkpoints stand back behind everything else.
 const CHECKPOINT_NICENESS: i32 = 10;
 
-/// The thread that brings frozen layers into the database.
+/// The thread that brings frozen memtables into the database.
 ///
 /// It has `collect` look for room to be given back: after each, since only a checkpoint leaves gaps, and again
 /// and again while the disk is full, or all there is was asked for.
@@ -40,30 +40,30 @@ pub(super) fn run(store: &Weak<Inner>, spares: &Spares, collect: &SyncSender<()>
     // refused, checkpoints only take more of the machine.
     let _ = rustix::process::setpriority_process(None, CHECKPOINT_NICENESS);
     let mut last = clock::now();
-    let (mut compacting, mut merging, mut merged) = (None, Merging::default(), 0);
+    let (mut compactor, mut merging, mut merged) = (None, RunMerger::default(), 0);
     let mut merged_in = Duration::ZERO;
     loop {
         let Some(store) = store.upgrade() else { return };
-        let due = compacting.as_ref().map(Compacting::due);
+        let due = compactor.as_ref().map(Compactor::due);
         let outcome = match wait(&store, &mut last, due, merging.is_due().then_some(merged)) {
-            Wait::Layer(layer, segments, keys) => {
+            Wait::Memtable(memtable, segments, keys) => {
                 (last, merged, merged_in) = (clock::now(), 0, Duration::ZERO);
                 store.merges_owed_ms.store(0, Ordering::Relaxed);
                 let through = segments.iter().copied().max().unwrap_or(0);
                 guarded(&store, || {
-                    bring_in(&store, &layer, (through, keys), &mut compacting)?;
+                    bring_in(&store, &memtable, (through, keys), &mut compactor)?;
                     give_up_segments(&store, spares, (through, &segments))?;
                     merging.look(&store)
                 })
             }
             Wait::Compact => {
-                let before = compacting.take();
+                let before = compactor.take();
                 let writing = store.reserve.writing_database();
-                let after = guarded(&store, || Compacting::go_on(before, &store));
+                let after = guarded(&store, || Compactor::go_on(before, &store));
                 drop(writing);
                 match after {
                     Ok(after) => {
-                        compacting = after;
+                        compactor = after;
                         continue;
                     }
                     Err(error) => Err(error),
@@ -75,7 +75,7 @@ pub(super) fn run(store: &Weak<Inner>, spares: &Spares, collect: &SyncSender<()>
             }
             Wait::Merge => {
                 let began = clock::now();
-                match guarded(&store, || merging.go_on(&store, &mut compacting)) {
+                match guarded(&store, || merging.go_on(&store, &mut compactor)) {
                     Ok(records) => {
                         (merged, merged_in) = (merged + records, merged_in + began.elapsed());
                         tell_what_is_owed(&store, merged, merged_in);
@@ -85,7 +85,7 @@ pub(super) fn run(store: &Weak<Inner>, spares: &Spares, collect: &SyncSender<()>
                 }
             }
             Wait::Again => {
-                if Need::of(&store) != Need::Gaps && last.elapsed() > COLLECT_EVERY {
+                if GcReason::of(&store) != GcReason::DeadBytes && last.elapsed() > COLLECT_EVERY {
                     let _ = collect.try_send(()); // or it is at it
                 }
                 match guarded(&store, || merging.look(&store)) {
@@ -94,7 +94,7 @@ pub(super) fn run(store: &Weak<Inner>, spares: &Spares, collect: &SyncSender<()>
                 }
             }
             Wait::Over(why) => {
-                compacting.take().into_iter().for_each(|it| it.break_off(&store));
+                compactor.take().into_iter().for_each(|it| it.break_off(&store));
                 Err(StoreError::Stopped(why))
             }
         };
@@ -131,7 +131,7 @@ fn guarded<T>(
 }
 
 enum Wait {
-    Layer(Arc<Layer>, Vec<u64>, [u64; SHARDS]),
+    Memtable(Arc<Memtable>, Vec<u64>, [u64; SHARDS]),
     MergeAll(Vec<Synced>),
     Merge,
     Compact,
@@ -140,25 +140,25 @@ enum Wait {
     Over(String),
 }
 
-/// How many more records are merged before a layer comes in, when so many were since the one before: more than it brings,
+/// How many more records are merged before a memtable comes in, when so many were since the one before: more than it brings,
 /// while there is something to merge. Were merges left for quiet times, there would be none under a steady load, and in
 /// the end all writes would wait until a whole table was merged: ten seconds with ten million keys.
-fn owed(layer: &Layer, merged: usize) -> usize {
+fn owed(memtable: &Memtable, merged: usize) -> usize {
     // With less, the last of four files that are due together would be behind before it is merged.
-    (layer.records.len() * 3 / 2).saturating_sub(merged)
+    (memtable.records.len() * 3 / 2).saturating_sub(merged)
 }
 
 /// Tells the writer how long the merges still [`owed`] will take, at the rate of those done so far.
 fn tell_what_is_owed(store: &Inner, merged: usize, took: Duration) {
-    let owed = read(&store.recent).frozen.as_ref().map_or(0, |layer| owed(layer, merged));
+    let owed = read(&store.memtables).frozen.as_ref().map_or(0, |memtable| owed(memtable, merged));
     // A few records take as long as a whole piece: the time of a commit.
     let ms = took.as_millis() as usize * owed / merged.max(MERGED_AT_ONCE);
     store.merges_owed_ms.store(ms as u64, Ordering::Relaxed);
 }
 
-/// Waits for the next layer to bring in, or the next step of a compaction, if `due` is when one
+/// Waits for the next memtable to bring in, or the next step of a compaction, if `due` is when one
 /// under way goes on, or of merging, if there is something to merge: then `merged` is how many records were since the
-/// last layer.
+/// last memtable.
 fn wait(store: &Inner, last: &mut Instant, due: Option<Instant>, merged: Option<usize>) -> Wait {
     let merges = merged.is_some();
     let is_last = lock(&store.jobs).is_none();
@@ -178,23 +178,23 @@ fn wait(store: &Inner, last: &mut Instant, due: Option<Instant>, merged: Option<
     if !checkpoint.asked.is_empty() && !checkpoint.closing {
         return Wait::MergeAll(std::mem::take(&mut checkpoint.asked));
     }
-    let comes_first = |layer: &Layer| match merged {
+    let comes_first = |memtable: &Memtable| match merged {
         // A node that stops leaves runs as they are.
         Some(merged) if !checkpoint.closing && !is_last => {
-            owed(layer, merged) == 0 && !store.shards.is_behind()
+            owed(memtable, merged) == 0 && !store.shards.is_behind()
         }
         _ => true,
     };
     if let Some(segments) = checkpoint.segments.clone()
-        && let Some(layer) = read(&store.recent).frozen.clone()
-        && comes_first(&layer)
+        && let Some(memtable) = read(&store.memtables).frozen.clone()
+        && comes_first(&memtable)
     {
-        return Wait::Layer(layer, segments, checkpoint.keys);
+        return Wait::Memtable(memtable, segments, checkpoint.keys);
     }
     if checkpoint.closing {
         return Wait::Over("the node is shutting down".into());
     }
-    // While a layer waits for its turn nothing else comes between.
+    // While a memtable waits for its turn nothing else comes between.
     let is_due = is_due(checkpoint.compact) && !(merges && checkpoint.segments.is_some());
     drop(checkpoint);
     if last.elapsed() > CHECKPOINT_EVERY {
@@ -208,33 +208,33 @@ fn wait(store: &Inner, last: &mut Instant, due: Option<Instant>, merged: Option<
     }
 }
 
-/// Brings a layer into the database, which then has so many `keys`. A compaction under way takes part.
+/// Brings a memtable into the database, which then has so many `keys`. A compaction under way takes part.
 fn bring_in(
     store: &Inner,
-    layer: &Layer,
+    memtable: &Memtable,
     (through, mut keys): (u64, [u64; SHARDS]),
-    compacting: &mut Option<Compacting>,
+    compactor: &mut Option<Compactor>,
 ) -> Result<(), StoreError> {
-    store.ensure_room(reserve::checkpoint_bytes(layer.bytes()))?;
+    store.ensure_room(reserve::checkpoint_bytes(memtable.bytes()))?;
     let _writing = store.reserve.writing_database();
     let began = clock::now();
     if !store.is_counted.load(Ordering::Relaxed) {
         let before = keys;
-        keys = store.shards.records_with(layer, before).map_err(|error| store.stop(&error))?;
+        keys = store.shards.records_with(memtable, before).map_err(|error| store.stop(&error))?;
         for (index, count) in store.keys.iter().enumerate() {
             // Fewer, if it took some away: the sum wraps.
             count.fetch_add(keys[index].wrapping_sub(before[index]), Ordering::Relaxed);
         }
         store.is_counted.store(true, Ordering::Relaxed);
     }
-    let brought = store.shards.checkpoint(layer, through, keys);
+    let brought = store.shards.checkpoint(memtable, through, keys);
     let brought = brought.map_err(|error| store.stop(&error))?;
     store.activity.checkpoints.add(began.elapsed());
-    if let Some(before) = compacting.take() {
-        *compacting = before.take_in(store, layer, brought)?;
+    if let Some(before) = compactor.take() {
+        *compactor = before.take_in(store, memtable, brought)?;
     }
     store.brought_in.fetch_add(1, Ordering::Release);
-    write(&store.recent).frozen = None;
+    write(&store.memtables).frozen = None;
     Ok(())
 }
 
@@ -249,7 +249,7 @@ fn give_up_segments(
     let there = store.segments.written(through).into_keys();
     let dead: Vec<u64> = there.filter(|segment| !lying.contains_key(segment)).collect();
     store.segments.give_up(&dead);
-    let is_short = Need::of(store) == Need::Room;
+    let is_short = GcReason::of(store) == GcReason::DiskSpace;
     let recycled = dead.iter().try_for_each(|segment| spares.recycle(*segment, is_short));
     let cut = recycled.and_then(|()| ended.iter().try_for_each(|it| store.segments.cut(*it)));
     cut.map_err(|error| store.stop(&error))

@@ -1,4 +1,4 @@
-//! How a compaction is going.
+//! The progress report of a compaction.
 
 use crate::shards::SHARDS;
 

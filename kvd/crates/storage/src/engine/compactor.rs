@@ -1,12 +1,12 @@
-//! Compaction, as the checkpoint thread works at it: one file of the database after the other, a
-//! step at a time, checkpoints first.
+//! Drives a compaction on the checkpoint thread, one shard at a time and in small steps. Checkpoints
+//! take priority.
 
 use super::job::Answer;
 use super::state::Inner;
 use crate::disk::{Room, is_full};
 use crate::error::StoreError;
 use crate::locks::lock;
-use crate::memtable::Layer;
+use crate::memtable::Memtable;
 use crate::shards::{Brought, Copy, DatabaseError, Merged, SHARDS, shard_name};
 use kvd_runtime::clock;
 use std::io;
@@ -25,7 +25,7 @@ const STEP_PARTS: usize = 4;
 const LOOK_EVERY: Duration = Duration::from_millis(10);
 
 /// A compaction under way.
-pub(super) enum Compacting {
+pub(super) enum Compactor {
     /// First what is recent is brought in: what it supersedes need not be copied.
     Checkpoint(Answer<()>, Instant),
     /// A file is written anew; when the next step may be made.
@@ -57,7 +57,7 @@ impl From<io::Error> for Obstacle {
     }
 }
 
-impl Compacting {
+impl Compactor {
     /// When the next step may be made.
     pub(super) fn due(&self) -> Instant {
         match self {
@@ -85,7 +85,7 @@ impl Compacting {
             Some(Self::Copy(copy, _)) => Self::step(copy, store).map(Some),
         };
         match outcome {
-            Ok(Some(compacting)) => return Ok(Some(compacting)),
+            Ok(Some(compactor)) => return Ok(Some(compactor)),
             Ok(None) => ended(store, String::new()),
             Err(Obstacle::GiveUp(why)) => ended(store, why),
             Err(Obstacle::Failed(error)) => return Err(store.stop(&error)),
@@ -139,14 +139,14 @@ impl Compacting {
         }
     }
 
-    /// Takes in a layer that was just brought into the database, where it says.
+    /// Takes in a memtable that was just brought into the database, where it says.
     pub(super) fn take_in(
         self,
         store: &Inner,
-        layer: &Layer,
+        memtable: &Memtable,
         brought: [Brought; SHARDS],
     ) -> Result<Option<Self>, StoreError> {
-        self.beside(store, |copy| copy.take_in(layer, brought[copy.index()]))
+        self.beside(store, |copy| copy.take_in(memtable, brought[copy.index()]))
     }
 
     /// Takes in what was just merged into the table of file `index`.

@@ -1,12 +1,11 @@
-//! What this node keeps for others, by arc of the ring: where each of them is behind, and since
-//! when.
+//! Hint counts by target node and arc of the ring, which show where each target is behind and since when.
 //!
-//! The writer alone counts: what it writes from the start on, and page by page what was there
-//! before. So no hint is counted twice or not at all, whatever is written while that goes on.
+//! Only the writer updates the counts. It counts new hints as it writes them, and scans page by page for
+//! hints that existed at startup. Every hint is therefore counted exactly once, even during the scan.
 
 use super::hint_totals::{HintTotals, parse_hint_key};
 use crate::record;
-use crate::scan_chunk::Stretch;
+use crate::scan_chunk::ScanChunk;
 use bytes::Bytes;
 use kvd_core::health::arc::ARC_BITS;
 use kvd_core::health::lag::Kept;
@@ -108,7 +107,7 @@ impl Arcs {
     pub(super) fn count(
         &mut self,
         target: Uid,
-        found: Stretch,
+        found: ScanChunk,
         totals: &BTreeMap<Uid, HintTotals>,
     ) -> bool {
         for (hint_key, value) in found.records.iter().filter(|(_, value)| !value.is_empty()) {

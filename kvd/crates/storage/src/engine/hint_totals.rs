@@ -1,6 +1,6 @@
-//! How much is kept for each other node, and under which keys its hints are.
+//! Hint totals for each target node, and the keys under which hints are stored.
 
-use crate::memtable::Layer;
+use crate::memtable::Memtable;
 use crate::record;
 use crate::shards::{DatabaseError, Shards, UID_BYTES};
 use bytes::{Buf, BufMut, Bytes};
@@ -58,7 +58,7 @@ fn parse_fact(name: &str, mut value: &[u8]) -> Option<(Uid, HintTotals)> {
 /// What was kept when the store was closed, `newer` facts included.
 pub(super) fn load(
     shards: &Shards,
-    newer: &Layer,
+    newer: &Memtable,
 ) -> Result<BTreeMap<Uid, HintTotals>, DatabaseError> {
     let mut facts: BTreeMap<String, Bytes> = shards.facts_from(FACT)?.into_iter().collect();
     let newer = newer.facts.iter().filter(|(name, _)| name.starts_with(FACT));

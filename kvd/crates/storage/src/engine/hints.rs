@@ -1,4 +1,4 @@
-//! What this node keeps for others: hints, kept, delivered, dropped and counted.
+//! Storing, reading, dropping and counting hints.
 
 use super::hint_totals::{HintTotals, hint_key};
 use super::job::{Answer, Job};
@@ -7,7 +7,7 @@ use super::store::Store;
 use crate::error::StoreError;
 use crate::locks::{lock, read};
 use crate::record;
-use crate::scan_chunk::{Stretch, Wanted};
+use crate::scan_chunk::{ScanChunk, ScanFilter};
 use crate::shards::{DatabaseError, UID_BYTES};
 use crate::wal::Space;
 use bytes::Bytes;
@@ -87,7 +87,7 @@ impl Store {
             Some(key) => [&hint_key(target, &record::stored_key(key))[..], &[0]].concat(),
         };
         loop {
-            let find = || self.inner.stretch_of_hints(target, &start, limit);
+            let find = || self.inner.scan_hints(target, &start, limit);
             let found = self.inner.with_records(find, false);
             let found = found.map_err(|error| self.inner.stop(&error))?;
             let next = found.next();
@@ -142,24 +142,24 @@ impl Inner {
     pub(super) fn count_page(&self) -> Result<bool, StoreError> {
         let Some((target, through)) = lock(&self.arcs).next() else { return Ok(false) };
         let after = [&through[..], &[0]].concat();
-        let found = self.stretch_of_hints(target, &after, COUNTED_AT_ONCE);
+        let found = self.scan_hints(target, &after, COUNTED_AT_ONCE);
         let found = found.map_err(|error| self.stop(&error))?;
         let totals = lock(&self.hints);
         Ok(lock(&self.arcs).count(target, found, &totals))
     }
 
     /// What is kept for `target` from a key on, up to about `limit` records, as the database has them.
-    pub(super) fn stretch_of_hints(
+    pub(super) fn scan_hints(
         &self,
         target: Uid,
         start: &[u8],
         limit: usize,
-    ) -> Result<Stretch, DatabaseError> {
+    ) -> Result<ScanChunk, DatabaseError> {
         let end = target.0.checked_add(1).map(u128::to_be_bytes);
         let end = end.as_ref().map_or(Bound::Unbounded, |end| Bound::Excluded(&end[..]));
         let (space, range, bounds) = (Space::Hints, (start, end), (limit, PAGE_BYTES_MAX));
-        let recent = read(&self.recent).stretch(space, range, Wanted::All, limit);
-        let older = self.shards.stretch(space, range, Wanted::All, bounds)?;
+        let recent = read(&self.memtables).scan_chunk(space, range, ScanFilter::All, limit);
+        let older = self.shards.scan_chunk(space, range, ScanFilter::All, bounds)?;
         Ok(recent.over(older, Order::Ascending))
     }
 }

@@ -75,7 +75,7 @@ pub(super) struct Moved {
     pub(super) key: Bytes,
     pub(super) place: Place,
     pub(super) record: Bytes,
-    /// How many layers the database had got when it had this place. `None`: the pointer may be amended.
+    /// How many memtables the database had got when it had this place. `None`: the pointer may be amended.
     pub(super) as_of: Option<u64>,
 }
 

@@ -1,10 +1,9 @@
-//! What this node's copies come to, for comparing them with another's: sums of leaves, the digests
-//! in a leaf, and the tombstones.
+//! Reads for anti-entropy: the Merkle leaf hashes, the record digests in a leaf, and the tombstones.
 
 use super::store::Store;
 use crate::error::StoreError;
 use crate::record::{self, Derived};
-use crate::scan_chunk::{LOOKS_MAX, Wanted};
+use crate::scan_chunk::{LOOKS_MAX, ScanFilter};
 use crate::wal::Space;
 use bytes::Bytes;
 use kvd_core::id::KeyspaceId;
@@ -69,7 +68,7 @@ impl Store {
         };
         let mut page = Digests::default();
         loop {
-            let wanted = Wanted::Of(keyspace, b"");
+            let wanted = ScanFilter::Prefix(keyspace, b"");
             let found = self.inner.stored_in((&start, last), wanted, DIGESTS_MAX);
             let found = found.map_err(|error| self.inner.stop(&error))?;
             let next = found.next();

@@ -6,12 +6,12 @@ use super::hint_arcs::Arcs;
 use super::job::{QUEUE_KIB_MAX, QUEUE_WRITES_MAX};
 use super::state::{Activity, Checkpoint, Inner, StoreOptions};
 use super::store::Store;
-use super::writer::{FACT_CEILING, LOG_BYTES_A_LAYER_BYTE, Writer};
+use super::writer::{FACT_CEILING, LOG_BYTES_PER_MEMTABLE_BYTE, Writer};
 use super::{checkpoint, hint_totals, value_log_gc};
 use crate::disk::Disk;
 use crate::identity::{Directory, DirectoryError};
 use crate::locks::lock;
-use crate::memtable::{Layer, Recent};
+use crate::memtable::{Memtable, Memtables};
 use crate::record;
 use crate::reserve::{self, Reserve};
 use crate::segments::Segments;
@@ -117,13 +117,13 @@ impl Store {
         let life = directory.begin_life(signs.stop_mark, &signs.lives)?;
         shards.begin_life(uid, life).map_err(in_words)?;
 
-        let mut layer = Layer::default();
+        let mut memtable = Memtable::default();
         // Everything up to the least is in every file; of what is between, some files hold newer
         // states, which the rest of the log brings back.
         let applied = signs.applied.iter().copied().min().unwrap_or(0);
         let unread = (applied, has_begun);
         let log = Log::open(Arc::clone(&disk), options.segment_bytes, unread, |place, entry| {
-            layer.insert(entry.stored(place).detached());
+            memtable.insert(entry.stored(place).detached());
         });
         let (mut log, replayed) = log.map_err(refused)?;
         directory.life_begun(life)?; // there is a log now
@@ -139,12 +139,13 @@ impl Store {
             show_gone(&shards, &gone, applied).map_err(in_words)?;
         }
         let log_bytes = log.ended().len() as u64 * options.segment_bytes;
-        if is_much((log_bytes, layer.bytes()), options) {
-            reserve.ensure_room(reserve::checkpoint_bytes(layer.bytes())).map_err(refused)?;
-            let layer = std::mem::take(&mut layer);
-            let records = shards.records().and_then(|records| shards.records_with(&layer, records));
+        if is_much((log_bytes, memtable.bytes()), options) {
+            reserve.ensure_room(reserve::checkpoint_bytes(memtable.bytes())).map_err(refused)?;
+            let memtable = std::mem::take(&mut memtable);
+            let records =
+                shards.records().and_then(|records| shards.records_with(&memtable, records));
             let records = records.map_err(in_words)?;
-            shards.checkpoint(&layer, log.number() - 1, records).map_err(in_words)?;
+            shards.checkpoint(&memtable, log.number() - 1, records).map_err(in_words)?;
         }
         reserve.restore().map_err(refused)?;
         for damage in &replayed.damage {
@@ -154,7 +155,7 @@ impl Store {
             );
         }
         let started =
-            Self::start(directory, (disk, reserve), (shards, segments), (log, layer), options);
+            Self::start(directory, (disk, reserve), (shards, segments), (log, memtable), options);
         let store = started.map_err(in_words)?;
         store.inner.bad_records.store(replayed.damage.len() as u64, Ordering::Relaxed);
         Ok(store)
@@ -164,16 +165,16 @@ impl Store {
         directory: &Directory,
         (disk, reserve): (Arc<dyn Disk>, Reserve),
         (shards, segments): (Shards, Segments),
-        (mut log, layer): (Log, Layer),
+        (mut log, memtable): (Log, Memtable),
         options: &StoreOptions,
     ) -> Result<Self, DatabaseError> {
         let keys = shards.records()?;
-        let hints = hint_totals::load(&shards, &layer)?;
-        let ceiling = match layer.facts.get(FACT_CEILING) {
+        let hints = hint_totals::load(&shards, &memtable)?;
+        let ceiling = match memtable.facts.get(FACT_CEILING) {
             Some(ceiling) => Some(ceiling.clone()),
             None => shards.fact(FACT_CEILING)?,
         };
-        let ballots = match layer.facts.get(FACT_BALLOTS) {
+        let ballots = match memtable.facts.get(FACT_BALLOTS) {
             Some(ballots) => Some(ballots.clone()),
             None => shards.fact(FACT_BALLOTS)?,
         };
@@ -183,14 +184,17 @@ impl Store {
         // also when it is nothing: a segment that is used again before its new name is on disk would else be
         // read under the old one, and what it then holds taken for damage.
         let ended = Some(log.take_ended()).filter(|ended| !ended.is_empty());
-        let frozen = ended.as_ref().map(|_| Arc::new(layer));
+        let frozen = ended.as_ref().map(|_| Arc::new(memtable));
         let (jobs, waiting) = mpsc::channel(QUEUE_WRITES_MAX);
         let inner = Arc::new(Inner {
             disk,
             reserve,
             shards,
             segments,
-            recent: RwLock::new(Recent { active: Layer::default(), frozen: frozen.clone() }),
+            memtables: RwLock::new(Memtables {
+                active: Memtable::default(),
+                frozen: frozen.clone(),
+            }),
             options: options.clone(),
             overflows: Mutex::default(),
             retirable: Mutex::default(),
@@ -235,9 +239,10 @@ impl Store {
 
 /// Whether so much was read back that it is to be in the database before anything is served: more than a node can
 /// leave that is killed, unless that happens again and again.
-fn is_much((log_bytes, layer_bytes): (u64, usize), options: &StoreOptions) -> bool {
-    let layer_max = 2 * options.write_buffer_bytes;
-    layer_bytes > layer_max || log_bytes > (2 * layer_max * LOG_BYTES_A_LAYER_BYTE) as u64
+fn is_much((log_bytes, memtable_bytes): (u64, usize), options: &StoreOptions) -> bool {
+    let memtable_max = 2 * options.write_buffer_bytes;
+    memtable_bytes > memtable_max
+        || log_bytes > (2 * memtable_max * LOG_BYTES_PER_MEMTABLE_BYTE) as u64
 }
 
 /// Takes over the log's segments: those in which nothing lies any more are used again. Returns those
@@ -274,12 +279,12 @@ fn show_gone(shards: &Shards, gone: &BTreeSet<u64>, applied: u64) -> Result<(), 
             let found = shards.lying_in((space, index), gone, (&after, SHOWN_AT_ONCE))?;
             let Some((last, _)) = found.last() else { break };
             after = last.clone();
-            let mut layer = Layer::default();
+            let mut memtable = Memtable::default();
             for (key, _) in found {
                 let value = Bytes::from_static(record::NOTHING);
-                layer.insert(Entry::Record { space, key, value });
+                memtable.insert(Entry::Record { space, key, value });
             }
-            shards.checkpoint(&layer, applied, shards.records()?)?;
+            shards.checkpoint(&memtable, applied, shards.records()?)?;
         }
     }
     Ok(())

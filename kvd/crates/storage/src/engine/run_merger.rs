@@ -1,7 +1,7 @@
-//! Runs of the database on their way into its tables, a piece at a time, between checkpoints. Who asked for
-//! everything to be in the tables is told when it is.
+//! Merges sorted runs into the shards' tables, in small steps between checkpoints. Notifies callers
+//! that are waiting for all runs to be merged.
 
-use super::compactor::Compacting;
+use super::compactor::Compactor;
 use super::job::{Synced, answer_all};
 use super::state::Inner;
 use crate::error::StoreError;
@@ -17,9 +17,9 @@ enum Step {
 
 /// Merges that are wanted or under way.
 #[derive(Default)]
-pub(super) struct Merging(VecDeque<Step>);
+pub(super) struct RunMerger(VecDeque<Step>);
 
-impl Merging {
+impl RunMerger {
     /// Whether there is something to be done.
     pub(super) fn is_due(&self) -> bool {
         !self.0.is_empty()
@@ -44,7 +44,7 @@ impl Merging {
     pub(super) fn go_on(
         &mut self,
         store: &Inner,
-        compacting: &mut Option<Compacting>,
+        compactor: &mut Option<Compactor>,
     ) -> Result<usize, StoreError> {
         let mut merging = match self.0.pop_front() {
             Some(Step::Merge(merging)) => merging,
@@ -58,8 +58,8 @@ impl Merging {
         let _writing = store.reserve.writing_database();
         let merged = store.shards.merge(&mut merging);
         let (records, is_last) = merged.map_err(|error| store.stop(&error))?;
-        if let Some(before) = compacting.take() {
-            *compacting = before.take_in_merged(store, merging.index, &records)?;
+        if let Some(before) = compactor.take() {
+            *compactor = before.take_in_merged(store, merging.index, &records)?;
         }
         match is_last {
             true => self.look(store)?,

@@ -6,7 +6,7 @@ use super::store::Store;
 use crate::error::StoreError;
 use crate::locks::read;
 use crate::record;
-use crate::scan_chunk::{LOOKS_MAX, Stretch, Wanted};
+use crate::scan_chunk::{LOOKS_MAX, ScanChunk, ScanFilter};
 use crate::wal::Space;
 use bytes::Bytes;
 use kvd_core::id::KeyspaceId;
@@ -66,13 +66,13 @@ impl Store {
         prefix: &[u8],
         limit: usize,
         outlines: bool,
-    ) -> Result<Stretch, StoreError> {
+    ) -> Result<ScanChunk, StoreError> {
         self.inner.working()?;
         let mut start = record::stored_place(from.0, keyspace, &from.1);
         if !from.1.is_empty() {
             start.push(0); // after it
         }
-        let wanted = Wanted::Of(keyspace, prefix);
+        let wanted = ScanFilter::Prefix(keyspace, prefix);
         let find = || self.inner.stored_in((&start, to), wanted, limit.max(1));
         let found = self.inner.with_records(find, outlines);
         found.map_err(|error| self.inner.stop(&error))
@@ -104,10 +104,11 @@ impl Store {
     pub fn nothing_through(&self, keyspace: KeyspaceId, from: Token) -> Result<Token, StoreError> {
         self.inner.working()?;
         let Some(next) = from.0.checked_add(1).map(Token) else { return Ok(from) };
-        // The database second: what leaves the recent layer in between is in it by then.
+        // The database second: what leaves the active memtable in between is in it by then.
         let range = (&next.to_bytes()[..], Bound::Unbounded);
-        let wanted = Wanted::Of(keyspace, b"");
-        let recent = read(&self.inner.recent).stretch(Space::Records, range, wanted, 1).through;
+        let wanted = ScanFilter::Prefix(keyspace, b"");
+        let recent =
+            read(&self.inner.memtables).scan_chunk(Space::Records, range, wanted, 1).through;
         // Runs before the tree: what leaves them in between is in it by then.
         let in_runs = self.inner.shards.next_in_runs(keyspace, &next.to_bytes());
         let in_runs = in_runs.map_err(|error| self.inner.stop(&error))?;
@@ -124,7 +125,7 @@ impl Store {
     /// checksums.
     pub fn prove(&self, from: &[u8], through: Token) -> Result<Proven, StoreError> {
         self.inner.working()?;
-        let found = self.inner.records_in((from, through), Wanted::All, LOOKS_MAX);
+        let found = self.inner.records_in((from, through), ScanFilter::All, LOOKS_MAX);
         let found = found.map_err(|error| self.inner.stop(&error))?;
         let mut proven = Proven { next: found.next(), ..Proven::default() };
         for (stored_key, bytes) in found.records {
@@ -162,7 +163,7 @@ impl Inner {
 
 /// What was found as a page, each record as `copy` makes it of its stored key and value.
 fn page<Copy>(
-    found: Stretch,
+    found: ScanChunk,
     (keyspace, to): (KeyspaceId, Token),
     limit: usize,
     copy: impl Fn(&Bytes, Bytes) -> Copy,

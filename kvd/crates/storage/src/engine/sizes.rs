@@ -4,7 +4,7 @@
 use super::store::Store;
 use crate::error::StoreError;
 use crate::record;
-use crate::scan_chunk::{LOOKS_MAX, Wanted};
+use crate::scan_chunk::{LOOKS_MAX, ScanFilter};
 use kvd_core::id::KeyspaceId;
 use proto_base::token::Token;
 use std::collections::BTreeMap;
@@ -22,7 +22,7 @@ impl Store {
         for part in 0..PARTS {
             let (first, last) = Token::range(part.into(), PARTS.ilog2());
             let range = (&first.to_bytes()[..], last);
-            let found = self.inner.stored_in(range, Wanted::All, LOOKS_MAX);
+            let found = self.inner.stored_in(range, ScanFilter::All, LOOKS_MAX);
             let found = found.map_err(|error| self.inner.stop(&error))?;
             is_all &= found.through.is_none();
             for (key, value) in found.records.iter().filter(|(_, value)| !value.is_empty()) {

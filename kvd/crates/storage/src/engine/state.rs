@@ -8,10 +8,10 @@ use super::job::{Answer, Job, QUEUE_KIB_MAX, Queued, Synced};
 use crate::disk::Disk;
 use crate::error::StoreError;
 use crate::locks::{lock, read};
-use crate::memtable::Recent;
+use crate::memtable::Memtables;
 use crate::record::{self, Place};
 use crate::reserve::{self, Reserve};
-use crate::scan_chunk::{Stretch, Wanted};
+use crate::scan_chunk::{ScanChunk, ScanFilter};
 use crate::segments::Segments;
 use crate::shards::{DatabaseError, SHARDS, Shards};
 use crate::wal::{Space, is_segment};
@@ -40,7 +40,7 @@ pub(super) const PAGE_BYTES_MAX: usize = 2 * 1024 * 1024;
 pub struct StoreOptions {
     /// Memory the database may use for pages, bytes.
     pub cache_bytes: usize,
-    /// The recent layer is checkpointed when it holds so many bytes. At twice as many, with the
+    /// The active memtable is checkpointed when it holds so many bytes. At twice as many, with the
     /// checkpoint before still under way, writes wait for it: memory holds at most four times as
     /// much.
     pub write_buffer_bytes: usize,
@@ -68,7 +68,7 @@ pub(super) struct Inner {
     pub(super) reserve: Reserve,
     pub(super) shards: Shards,
     pub(super) segments: Segments,
-    pub(super) recent: RwLock<Recent>,
+    pub(super) memtables: RwLock<Memtables>,
     pub(super) options: StoreOptions,
     /// When a hint for a node was last not kept, or given up; not known of before the store was opened.
     pub(super) overflows: Mutex<BTreeMap<Uid, Instant>>,
@@ -104,11 +104,11 @@ pub(super) struct Inner {
     pub(super) is_full: AtomicBool,
     /// Whatever room there is is to be given back.
     pub(super) wants_all: AtomicBool,
-    /// Layers that the database was given, each counted before it ceases to be recent.
+    /// Memtables that the database was given, each counted before it ceases to be recent.
     pub(super) brought_in: AtomicU64,
-    /// How much longer the merges take that the frozen layer waits for, about; 0: it waits for none.
+    /// How much longer the merges take that the frozen memtable waits for, about; 0: it waits for none.
     pub(super) merges_owed_ms: AtomicU64,
-    /// The first segment of the log that the recent layer has something of.
+    /// The first segment of the log that the active memtable has something of.
     pub(super) first_recent: AtomicU64,
     /// How far the log has got.
     pub(super) position: AtomicU64,
@@ -117,7 +117,7 @@ pub(super) struct Inner {
 /// The checkpoint that is to be made, or is being made.
 #[derive(Default)]
 pub(super) struct Checkpoint {
-    /// Segments of the log that hold the frozen layer and nothing newer.
+    /// Segments of the log that hold the frozen memtable and nothing newer.
     pub(super) segments: Option<Vec<u64>>,
     /// How many records each file of the database then has.
     pub(super) keys: [u64; SHARDS],
@@ -196,8 +196,8 @@ impl Inner {
     /// The same as the database has it: of a large record its place.
     pub(super) fn stored(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, DatabaseError> {
         let _fail_stop = kvd_runtime::panics::fail_stop();
-        // The database second: what leaves the recent layer in between is in it by then.
-        let recent = read(&self.recent).record(space, key).cloned();
+        // The database second: what leaves the active memtable in between is in it by then.
+        let recent = read(&self.memtables).record(space, key).cloned();
         match recent {
             Some(recent) => Ok(Some(recent).filter(|record| !record.is_empty())), // else it is gone
             None => self.shards.record(space, key),
@@ -233,9 +233,9 @@ impl Inner {
     pub(super) fn records_in(
         &self,
         range: (&[u8], Token),
-        wanted: Wanted<'_>,
+        wanted: ScanFilter<'_>,
         limit: usize,
-    ) -> Result<Stretch, DatabaseError> {
+    ) -> Result<ScanChunk, DatabaseError> {
         self.with_records(|| self.stored_in(range, wanted, limit), false)
     }
 
@@ -243,9 +243,9 @@ impl Inner {
     /// `outlines` will do.
     pub(super) fn with_records(
         &self,
-        find: impl FnOnce() -> Result<Stretch, DatabaseError>,
+        find: impl FnOnce() -> Result<ScanChunk, DatabaseError>,
         outlines: bool,
-    ) -> Result<Stretch, DatabaseError> {
+    ) -> Result<ScanChunk, DatabaseError> {
         let _reading = self.segments.reading();
         let mut found = find()?;
         found.cut(PAGE_BYTES_MAX, record::length);
@@ -268,18 +268,18 @@ impl Inner {
     pub(super) fn stored_in(
         &self,
         (start, through): (&[u8], Token),
-        wanted: Wanted<'_>,
+        wanted: ScanFilter<'_>,
         limit: usize,
-    ) -> Result<Stretch, DatabaseError> {
+    ) -> Result<ScanChunk, DatabaseError> {
         // No further: beyond it may be thousands of records that nobody asked for.
         let end = through.0.checked_add(1).map(u128::to_be_bytes);
         let end = end.as_ref().map_or(Bound::Unbounded, |end| Bound::Excluded(&end[..]));
         if matches!(end, Bound::Excluded(end) if start >= end) {
-            return Ok(Stretch::default());
+            return Ok(ScanChunk::default());
         }
-        let recent = read(&self.recent).stretch(Space::Records, (start, end), wanted, limit);
+        let recent = read(&self.memtables).scan_chunk(Space::Records, (start, end), wanted, limit);
         let bounds = (limit, PAGE_BYTES_MAX);
-        let older = self.shards.stretch(Space::Records, (start, end), wanted, bounds)?;
+        let older = self.shards.scan_chunk(Space::Records, (start, end), wanted, bounds)?;
         Ok(recent.over(older, Order::Ascending))
     }
 
@@ -290,9 +290,9 @@ impl Inner {
         range: (&[u8], &[u8]),
         (order, outlines): (Order, bool),
         limit: usize,
-    ) -> Result<Stretch, DatabaseError> {
+    ) -> Result<ScanChunk, DatabaseError> {
         let find = || {
-            let recent = read(&self.recent).walk(range, order, limit);
+            let recent = read(&self.memtables).walk(range, order, limit);
             let older = self.shards.walk(range, order, (limit, PAGE_BYTES_MAX))?;
             Ok(recent.over(older, order))
         };

@@ -190,7 +190,7 @@ impl Store {
     /// A fact kept by [`Store::put_fact`].
     pub fn fact(&self, name: &str) -> Result<Option<Vec<u8>>, StoreError> {
         self.inner.working()?;
-        let recent = read(&self.inner.recent).fact(name).cloned();
+        let recent = read(&self.inner.memtables).fact(name).cloned();
         let found = match recent {
             Some(value) => Some(value),
             None => self.inner.shards.fact(name).map_err(|error| self.inner.stop(&error))?,

@@ -154,7 +154,7 @@ fn a_flipped_bit_is_absent_counted_and_replaced_under_a_new_actor() {
     let mut bytes = store.inner.record(&stored_key).unwrap().unwrap().to_vec();
     *bytes.last_mut().unwrap() ^= 1;
     let damaged = Entry::Record { space: Space::Records, key: stored_key, value: bytes.into() };
-    write(&store.inner.recent).active.insert(damaged);
+    write(&store.inner.memtables).active.insert(damaged);
 
     assert_eq!(store.read(&key("k")), Err(StoreError::BadRecord));
     assert_eq!(store.facts().bad_records, 1);

@@ -1,4 +1,5 @@
-//! When the writer waits though it has work: for a fuller group, and for a checkpoint that is behind. Pure.
+//! Pure functions that decide how long the writer waits: to fill a commit group, and to apply
+//! backpressure while checkpoints or merges are behind.
 
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(150);
 /// The same while merges are owed. It takes groups of thousands of records to come near it.
 const THROTTLE_MAX: Duration = Duration::from_millis(500);
 
-/// What bringing in a layer may take once it has its turn.
+/// What bringing in a memtable may take once it has its turn.
 const CHECKPOINT_TAKES: Duration = Duration::from_secs(2);
 
 /// How long a group waits for more, after one of so many `writes` whose sync `took` so long. Under load that saves
@@ -33,7 +34,7 @@ pub(super) fn pause(taken: usize, left: usize, under_way: Duration) -> Duration 
     (2 * under_way).mul_f64(share(taken, left)).min(PAUSE_MAX)
 }
 
-/// Limits the rate of writes while the frozen layer waits for merges. How long those take is known early, so the room
+/// Limits the rate of writes while the frozen memtable waits for merges. How long those take is known early, so the room
 /// is spread evenly over all of it. A token bucket: writes that are slower on average do not wait at all.
 #[derive(Default)]
 pub(super) struct Throttle {

@@ -1,6 +1,8 @@
-//! The thread that gives room back. What is overwritten or deleted leaves gaps in segments of the log; when
-//! they come to too much, what still lies in the emptiest segments is written again, and the next checkpoint
-//! gives these up.
+//! The value-log garbage collection thread.
+//!
+//! Large records stay in the log, so overwrites and deletes leave dead bytes in its segments. When
+//! there are too many, this thread rewrites the live records of the emptiest segments, and the next
+//! checkpoint recycles those segments.
 
 use super::job::{Job, Moved};
 use super::state::Inner;
@@ -18,12 +20,13 @@ use std::sync::{PoisonError, Weak};
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// Gaps are left alone until they are as much as so many segments, and one part in so many of what lies there.
-const GAPS_MIN: u64 = 2;
-const GAPS_PART: u64 = 6;
+/// Collection starts when the dead bytes reach both this many segments and the live bytes divided by
+/// the divisor.
+const DEAD_SEGMENTS_MIN: u64 = 2;
+const DEAD_TO_LIVE_DIVISOR: u64 = 6;
 
-/// A segment is worth it if its gaps are one part in so many of it.
-const WORTH_PART: u64 = 8;
+/// A segment is collected only if its dead bytes reach its length divided by this.
+const SEGMENT_DEAD_DIVISOR: u64 = 8;
 
 /// Segments emptied at a time, at most: until a checkpoint has brought in where their records went they take
 /// so much more room.
@@ -40,27 +43,29 @@ const BYTES_PER_SECOND_IF_ASKED: f64 = 64.0 * 1024.0 * 1024.0;
 /// Bytes written again at once: a write waits for one such group.
 const MOVED_BYTES_MAX: usize = 256 * 1024;
 
-/// So long it waits where too much else does.
-const STAND_BACK: Duration = Duration::from_secs(1);
+/// The delay before a retry when the write queue is full.
+const OVERLOAD_BACKOFF: Duration = Duration::from_secs(1);
 
-/// Why room is to be given back.
+/// The reason for a garbage collection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Need {
-    /// There may be too many gaps.
-    Gaps,
-    /// Somebody asked for whatever there is.
+pub(super) enum GcReason {
+    /// The dead bytes may have reached the threshold.
+    DeadBytes,
+    /// An operator asked to reclaim all space.
     All,
     /// The disk is full.
-    Room,
+    DiskSpace,
 }
 
-impl Need {
+impl GcReason {
     /// That of a store now.
     pub(super) fn of(store: &Inner) -> Self {
         match () {
-            () if !store.reserve.is_whole() || store.is_full.load(Ordering::Relaxed) => Self::Room,
+            () if !store.reserve.is_whole() || store.is_full.load(Ordering::Relaxed) => {
+                Self::DiskSpace
+            }
             () if store.wants_all.load(Ordering::Relaxed) => Self::All,
-            () => Self::Gaps,
+            () => Self::DeadBytes,
         }
     }
 }
@@ -82,7 +87,7 @@ pub(super) fn run(store: &Weak<Inner>, asked: &Receiver<()>) {
     let mut collector = Collector::default();
     while asked.recv().is_ok() {
         let Some(store) = store.upgrade() else { return };
-        let need = Need::of(&store);
+        let need = GcReason::of(&store);
         if collector.collect(&store, need).is_err() {
             return;
         }
@@ -91,8 +96,8 @@ pub(super) fn run(store: &Weak<Inner>, asked: &Receiver<()>) {
 
 impl Collector {
     /// Empties some segments if there is too little in them.
-    fn collect(&mut self, store: &Inner, need: Need) -> Result<(), StoreError> {
-        if need != Need::Gaps {
+    fn collect(&mut self, store: &Inner, need: GcReason) -> Result<(), StoreError> {
+        if need != GcReason::DeadBytes {
             checkpoint(store)?; // what was deleted just now leaves gaps too
         }
         let as_of = store.brought_in.load(Ordering::Acquire);
@@ -112,9 +117,9 @@ impl Collector {
         }
         // A slow round would take minutes to learn of a full disk, or of the gaps that a flood leaves. So it ends early,
         // and the thread that makes checkpoints asks for the next.
-        let is_urgent = || need == Need::Gaps && Need::of(store) != need;
+        let is_urgent = || need == GcReason::DeadBytes && GcReason::of(store) != need;
         let is_outdated =
-            || need == Need::Gaps && store.brought_in.load(Ordering::Acquire) != as_of;
+            || need == GcReason::DeadBytes && store.brought_in.load(Ordering::Acquire) != as_of;
         for segment in choice.segments {
             let lying = match self.hiding.contains(&segment) {
                 true => whole_lying_in(store, segment),
@@ -134,7 +139,7 @@ impl Collector {
                 break;
             }
         }
-        if need == Need::Gaps { Ok(()) } else { checkpoint(store) }
+        if need == GcReason::DeadBytes { Ok(()) } else { checkpoint(store) }
     }
 
     /// Those of the segments that may be emptied: all through `last` are in the database.
@@ -208,24 +213,24 @@ struct Choice {
 fn choose(
     written: &BTreeMap<u64, u64>,
     lying: &BTreeMap<u64, u64>,
-    (segment_bytes, need): (u64, Need),
+    (segment_bytes, need): (u64, GcReason),
     fit: usize,
 ) -> Choice {
     let lies = |segment: &u64| lying.get(segment).copied().unwrap_or(0);
     let gaps_in = |segment: &u64| written[segment].saturating_sub(lies(segment));
     let (used, gaps): (u64, u64) =
         (written.keys().map(lies).sum(), written.keys().map(gaps_in).sum());
-    let allowed = (GAPS_MIN * segment_bytes).max(used / GAPS_PART);
+    let allowed = (DEAD_SEGMENTS_MIN * segment_bytes).max(used / DEAD_TO_LIVE_DIVISOR);
     let (goal, max, bytes_per_second) = match need {
-        Need::Gaps if gaps < allowed => (0, 0, 0.0),
-        Need::Gaps => {
+        GcReason::DeadBytes if gaps < allowed => (0, 0, 0.0),
+        GcReason::DeadBytes => {
             let hurry = (gaps as f64 / allowed as f64).powi(3);
             (gaps - allowed * 3 / 4, SEGMENTS_MAX, BYTES_PER_SECOND * hurry)
         }
-        Need::All => (u64::MAX, SEGMENTS_MAX, BYTES_PER_SECOND_IF_ASKED),
-        Need::Room => (segment_bytes, SEGMENTS_MAX_IF_FULL, f64::INFINITY),
+        GcReason::All => (u64::MAX, SEGMENTS_MAX, BYTES_PER_SECOND_IF_ASKED),
+        GcReason::DiskSpace => (segment_bytes, SEGMENTS_MAX_IF_FULL, f64::INFINITY),
     };
-    let is_worth_it = |segment: &u64| gaps_in(segment) * WORTH_PART >= written[segment];
+    let is_worth_it = |segment: &u64| gaps_in(segment) * SEGMENT_DEAD_DIVISOR >= written[segment];
     let mut worth: Vec<u64> = written.keys().copied().filter(is_worth_it).collect();
     worth.sort_by_key(|segment| lies(segment) * 1000 / written[segment].max(1));
     let (mut segments, mut won, mut taken) = (Vec::new(), 0, 0);
@@ -311,7 +316,7 @@ fn write_again(store: &Inner, moving: &mut &[Moved]) -> Result<usize, StoreError
         let (done, when_done) = oneshot::channel();
         store.submit(Job::Move { moved, done }, bytes);
         match when_done.blocking_recv() {
-            Ok(Err(StoreError::Overloaded)) => pause(store, STAND_BACK)?,
+            Ok(Err(StoreError::Overloaded)) => pause(store, OVERLOAD_BACKOFF)?,
             Ok(outcome) => {
                 outcome?;
                 *moving = &moving[group..];
@@ -336,18 +341,23 @@ mod tests {
             (1..=20).map(|segment| (segment, lies(segment))).collect()
         };
         let chosen = |empty, need| choose(&lengths, &lying(empty), (16 * MIB, need), 16);
-        assert!(chosen(1, Need::Gaps).segments.is_empty());
-        let choice = chosen(8, Need::Gaps);
+        assert!(chosen(1, GcReason::DeadBytes).segments.is_empty());
+        let choice = chosen(8, GcReason::DeadBytes);
         assert_eq!(
             choice.segments,
             [1, 2, 3, 4, 5, 6, 7],
             "of 104 MiB of gaps 36 are allowed, and 27 left"
         );
         assert!(choice.bytes_per_second > BYTES_PER_SECOND);
-        assert!(chosen(1, Need::All).segments.is_empty(), "nothing is won by it");
-        assert_eq!(chosen(4, Need::All).segments, [1, 2, 3, 4]);
-        assert_eq!(chosen(4, Need::Room).segments, [1, 2], "a full disk has room for little");
-        let squeezed = |fit| choose(&lengths, &lying(4), (16 * MIB, Need::Room), fit).segments;
+        assert!(chosen(1, GcReason::All).segments.is_empty(), "nothing is won by it");
+        assert_eq!(chosen(4, GcReason::All).segments, [1, 2, 3, 4]);
+        assert_eq!(
+            chosen(4, GcReason::DiskSpace).segments,
+            [1, 2],
+            "a full disk has room for little"
+        );
+        let squeezed =
+            |fit| choose(&lengths, &lying(4), (16 * MIB, GcReason::DiskSpace), fit).segments;
         assert_eq!((squeezed(2), squeezed(1)), (vec![1, 2], vec![]));
     }
 
@@ -356,7 +366,7 @@ mod tests {
         let all =
             |short, long| (1..=80).map(|it| (it, if it <= 60 { short } else { long })).collect();
         let (written, lying) = (all(8192, 16 * MIB), all(1024, 8 * MIB));
-        for need in [Need::Gaps, Need::All, Need::Room] {
+        for need in [GcReason::DeadBytes, GcReason::All, GcReason::DiskSpace] {
             let chosen = choose(&written, &lying, (16 * MIB, need), 4).segments;
             let long = chosen.iter().filter(|segment| **segment > 60).count();
             assert!((2..=4).contains(&long), "{need:?}: {chosen:?}");

@@ -1,5 +1,5 @@
-//! The one thread that writes: it makes groups, appends them to the log, answers, and freezes the
-//! recent layer when it has grown enough.
+//! The writer thread. It builds commit groups, appends them to the log, responds to callers, and freezes
+//! the active memtable when it is full.
 
 use super::apply::{
     decide, drop_hint, forget_ballots, keep_hint, merge, merge_outline, reap, shift, show_damage,
@@ -34,9 +34,9 @@ const GROUP_WRITES_MAX: usize = 512;
 /// A group of so many bytes takes no writes that came after it was begun.
 const GATHERED_BYTES_MAX: usize = 128 * 1024;
 
-/// A recent layer is also checkpointed when its part of the log is so many times the write buffer:
+/// An active memtable is also checkpointed when its part of the log is so many times the write buffer:
 /// it bounds what a restart reads back.
-pub(super) const LOG_BYTES_A_LAYER_BYTE: usize = 4;
+pub(super) const LOG_BYTES_PER_MEMTABLE_BYTE: usize = 4;
 
 /// The one thread that writes.
 pub(super) struct Writer {
@@ -46,7 +46,7 @@ pub(super) struct Writer {
     additions: Additions,
     /// How much of the write buffer was used after the last group, bytes.
     fill: usize,
-    /// When a layer was last frozen, or had its turn after merges.
+    /// When a memtable was last frozen, or had its turn after merges.
     checkpoint_began: Instant,
     /// When it went on after the last group.
     went_on: Instant,
@@ -295,7 +295,7 @@ impl Writer {
         let written = std::mem::take(&mut batch.written).into_iter();
         let written = written.map(|(entry, within)| entry.stored((segment, offset + within)));
         let written: Vec<Entry> = written.collect();
-        let mut recent = write(&store.recent);
+        let mut recent = write(&store.memtables);
         written.into_iter().for_each(|entry| recent.active.insert(entry));
         drop(recent);
         for (keys, more) in store.keys.iter().zip(batch.keys) {
@@ -375,11 +375,11 @@ impl Writer {
         Ok(done)
     }
 
-    /// Freezes the recent layer if it is large, or if somebody asks for a checkpoint.
+    /// Freezes the active memtable if it is large, or if somebody asks for a checkpoint.
     fn freeze(&mut self, store: &Inner, asked: Vec<Synced>) {
-        let bytes = read(&store.recent).active.bytes();
-        // A key written again and again makes the log grow, though not the layer.
-        let fill = bytes.max(self.log.appended() as usize / LOG_BYTES_A_LAYER_BYTE);
+        let bytes = read(&store.memtables).active.bytes();
+        // A key written again and again makes the log grow, though not the memtable.
+        let fill = bytes.max(self.log.appended() as usize / LOG_BYTES_PER_MEMTABLE_BYTE);
         let taken = fill.saturating_sub(std::mem::replace(&mut self.fill, fill));
         let limit = store.options.write_buffer_bytes;
         let merges = Duration::from_millis(store.merges_owed_ms.load(Ordering::Relaxed));
@@ -389,7 +389,7 @@ impl Writer {
         if !merges.is_zero() {
             self.checkpoint_began = self.went_on;
         }
-        // A new layer begins a new segment: better a little early than just after one was begun.
+        // A new memtable begins a new segment: better a little early than just after one was begun.
         let is_convenient = || {
             self.log.is_nearly_full()
                 && fill >= limit / 8 * 7
@@ -417,7 +417,7 @@ impl Writer {
         if let Some(why) = stopped {
             return answer_all(asked, &Err(StoreError::Stopped(why)));
         }
-        if read(&store.recent).active.is_empty() {
+        if read(&store.memtables).active.is_empty() {
             if is_last {
                 return answer_all(asked, &Ok(()));
             }
@@ -433,7 +433,7 @@ impl Writer {
             Err(error) => answer_all(asked, &Err(error)),
             Ok(segments) => {
                 (self.fill, self.checkpoint_began) = (0, clock::now());
-                let mut recent = write(&store.recent);
+                let mut recent = write(&store.memtables);
                 recent.frozen = Some(Arc::new(std::mem::take(&mut recent.active)));
                 drop(recent);
                 store.first_recent.store(self.log.number(), Ordering::Release);

@@ -16,7 +16,7 @@ use super::{
 };
 use crate::disk::{Backend, Disk};
 use crate::locks;
-use crate::memtable::Layer;
+use crate::memtable::Memtable;
 use crate::wal::Space;
 use bytes::Bytes;
 use redb::{ReadableDatabase, ReadableTable, ReadableTableMetadata, WriteTransaction};
@@ -100,12 +100,12 @@ impl Copy {
 
     /// Takes in what a checkpoint has just brought into the tables of the old file, as far as it was copied. Runs
     /// are copied last.
-    pub fn take_in(&mut self, layer: &Layer, into: Brought) -> Result<(), DatabaseError> {
+    pub fn take_in(&mut self, memtable: &Memtable, into: Brought) -> Result<(), DatabaseError> {
         guarded(|| {
             let transaction = self.database.begin_write()?;
             for space in [Space::Records, Space::Hints] {
                 if space == Space::Hints || into == Brought::IntoTable {
-                    let records = part(layer, space, self.index);
+                    let records = part(memtable, space, self.index);
                     write(
                         &transaction,
                         space,

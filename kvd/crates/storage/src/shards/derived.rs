@@ -3,7 +3,7 @@
 
 use super::runs::{self, RUNS};
 use super::{DatabaseError, Shards, guarded, shard_of, tables};
-use crate::scan_chunk::Wanted;
+use crate::scan_chunk::ScanFilter;
 use crate::wal::Space;
 use bytes::Bytes;
 use kvd_core::id::KeyspaceId;
@@ -41,7 +41,8 @@ impl Shards {
                 if !runs.is_empty() {
                     let blocks = shard.begin_read()?.open_table(RUNS)?;
                     let range = (Bound::Included(start), Bound::Unbounded);
-                    let next = runs::next((&runs, &blocks), range, Wanted::Of(keyspace, b""))?;
+                    let next =
+                        runs::next((&runs, &blocks), range, ScanFilter::Prefix(keyspace, b""))?;
                     if next.is_some() {
                         return Ok(next);
                     }

@@ -1,4 +1,4 @@
-//! One file of the database: how it is opened, and how a checkpoint brings its part of a layer into it.
+//! One file of the database: how it is opened, and how a checkpoint brings its part of a memtable into it.
 
 use super::key_filter::{self, Keys};
 use super::runs::{self, RUNS, Runs};
@@ -9,7 +9,7 @@ use super::{
 };
 use crate::disk::{Backend, Disk};
 use crate::locks::{lock, read, write};
-use crate::memtable::Layer;
+use crate::memtable::Memtable;
 use crate::wal::Space;
 use redb::{Database, ReadableDatabase, Table, WriteTransaction};
 use std::io;
@@ -91,16 +91,16 @@ impl Shard {
         })
     }
 
-    /// Brings in what a layer has for it.
+    /// Brings in what a memtable has for it.
     pub(super) fn take_in(
         &self,
-        (layer, index): (&Layer, usize),
+        (memtable, index): (&Memtable, usize),
         through: u64,
         count: u64,
     ) -> Result<Brought, DatabaseError> {
-        let mut records = part(layer, Space::Records, index).peekable();
-        let mut hints = part(layer, Space::Hints, index).peekable();
-        let brought = part(layer, Space::Records, index).count();
+        let mut records = part(memtable, Space::Records, index).peekable();
+        let mut hints = part(memtable, Space::Hints, index).peekable();
+        let brought = part(memtable, Space::Records, index).count();
         self.keys.read_on(&self.begin_read()?.open_table(tables::RECORDS)?, brought)?;
         let mut run = self.run_for(brought as u64)?;
         // Without runs the table tells how many records there are, after a crash between two pieces too.
@@ -130,7 +130,7 @@ impl Shard {
             {
                 let mut meta = transaction.open_table(META)?;
                 if index == 0 {
-                    put_facts(&mut meta, layer)?;
+                    put_facts(&mut meta, memtable)?;
                 }
                 meta.insert(META_APPLIED, &through.to_be_bytes()[..])?;
                 if run.is_some() {
@@ -168,8 +168,11 @@ impl Drop for Shard {
     }
 }
 
-fn put_facts(meta: &mut Table<'_, &str, &[u8]>, layer: &Layer) -> Result<(), redb::StorageError> {
-    for (name, value) in &layer.facts {
+fn put_facts(
+    meta: &mut Table<'_, &str, &[u8]>,
+    memtable: &Memtable,
+) -> Result<(), redb::StorageError> {
+    for (name, value) in &memtable.facts {
         match value.is_empty() {
             true => meta.remove(fact_key(name).as_str())?,
             false => meta.insert(fact_key(name).as_str(), &value[..])?,

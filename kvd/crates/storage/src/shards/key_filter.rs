@@ -1,10 +1,11 @@
-//! Which keys the table of records may have. Every put asks for the record it replaces; without this, that of a
-//! new key would read a page to learn that there is none, and where the table is larger than memory all writes
-//! would wait for that.
+//! A Bloom filter over the keys in a shard's record table.
 //!
-//! The filter is in memory alone. Checkpoints make it, each by reading on in the table for a few times as many
-//! records as it brings: a start waits for nothing, and a node that takes no writes reads nothing. Once the keys
-//! have doubled, another is made in the same way.
+//! Every put looks up the record that it replaces. Without the filter, a put of a new key would read a
+//! page only to find nothing, and all writes would wait for that if the table exceeds memory.
+//!
+//! The filter is not stored. Each checkpoint extends it by scanning a few times as many records as it
+//! flushes, so startup does not wait for it and a node without writes reads nothing. A larger filter is
+//! built the same way once the number of keys has doubled.
 
 use super::{DatabaseError, OpenTable};
 use crate::locks::lock;

@@ -10,7 +10,7 @@ use super::view::View;
 use super::{DatabaseError, Shard};
 use crate::record;
 use crate::run::{Block, Head, Writer};
-use crate::scan_chunk::{LOOKS_MAX, Stretch, Wanted};
+use crate::scan_chunk::{LOOKS_MAX, ScanChunk, ScanFilter};
 use bytes::Bytes;
 use kvd_core::quorum::scan::Order;
 use kvd_runtime::clock;
@@ -185,14 +185,14 @@ impl Run {
     }
 
     /// What it has in a range of what is wanted, up to `limit` records.
-    pub(super) fn stretch(
+    pub(super) fn scan_chunk(
         &self,
         blocks: &Blocks,
         range: Range<'_>,
-        (wanted, limit): (Wanted<'_>, usize),
+        (wanted, limit): (ScanFilter<'_>, usize),
         order: Order,
-    ) -> Result<Stretch, DatabaseError> {
-        let mut found = Stretch::default();
+    ) -> Result<ScanChunk, DatabaseError> {
+        let mut found = ScanChunk::default();
         for (looks, record) in (1..).zip(self.records(blocks, range, order)) {
             let (key, value) = record?;
             if wanted.takes(&key) {
@@ -212,11 +212,11 @@ impl Run {
 pub(super) fn next(
     (runs, blocks): (&Runs, &Blocks),
     range: Range<'_>,
-    wanted: Wanted<'_>,
+    wanted: ScanFilter<'_>,
 ) -> Result<Option<Bytes>, DatabaseError> {
     let mut next = None;
     for run in runs.iter() {
-        let through = run.stretch(blocks, range, (wanted, 1), Order::Ascending)?.through;
+        let through = run.scan_chunk(blocks, range, (wanted, 1), Order::Ascending)?.through;
         next = next.into_iter().chain(through).min();
     }
     Ok(next)

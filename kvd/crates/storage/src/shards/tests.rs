@@ -2,8 +2,8 @@
 
 use super::{Copy, SHARDS, Shards, shard_of};
 use crate::disk::RealDisk;
-use crate::memtable::Layer;
-use crate::scan_chunk::Wanted;
+use crate::memtable::Memtable;
+use crate::scan_chunk::ScanFilter;
 use crate::wal::{Entry, Space, entry_bytes};
 use crate::{record, run};
 use bytes::Bytes;
@@ -27,7 +27,7 @@ const KEYS: u16 = 600;
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// A layer with new states of some keys: how long each value is, or `None` where it goes.
+    /// A memtable with new states of some keys: how long each value is, or `None` where it goes.
     Checkpoint(Vec<(u16, Option<u16>)>),
     Merge {
         pieces: usize,
@@ -70,7 +70,7 @@ struct Model {
     shards: Shards,
     records: BTreeMap<Bytes, Bytes>,
     writes: u64,
-    layers: u64,
+    memtables: u64,
     /// Steps that left runs.
     had_runs: usize,
 }
@@ -85,7 +85,7 @@ impl Model {
         let dir = tempfile::tempdir().unwrap();
         let shards = open(&dir, true);
         let records = BTreeMap::new();
-        let mut model = Self { dir, shards, records, writes: 0, layers: 0, had_runs: 0 };
+        let mut model = Self { dir, shards, records, writes: 0, memtables: 0, had_runs: 0 };
         model.bring_in((0..KEYS).map(|key| (key, Some(9))), None);
         model
     }
@@ -101,7 +101,7 @@ impl Model {
         writes: impl Iterator<Item = (u16, Option<u16>)>,
         copy: Option<&mut Copy>,
     ) {
-        let (before, mut layer) = (self.counts(), Layer::default());
+        let (before, mut memtable) = (self.counts(), Memtable::default());
         for (key, length) in writes {
             self.writes += 1;
             let key = stored_key(key);
@@ -110,13 +110,13 @@ impl Model {
                 true => drop(self.records.remove(&key)),
                 false => drop(self.records.insert(key.clone(), value.clone())),
             }
-            layer.insert(Entry::Record { space: Space::Records, key, value });
+            memtable.insert(Entry::Record { space: Space::Records, key, value });
         }
-        self.layers += 1;
-        let counts = self.shards.records_with(&layer, before).unwrap();
+        self.memtables += 1;
+        let counts = self.shards.records_with(&memtable, before).unwrap();
         assert_eq!(counts, self.counts());
-        let brought = self.shards.checkpoint(&layer, self.layers, counts).unwrap();
-        copy.into_iter().for_each(|copy| copy.take_in(&layer, brought[copy.index()]).unwrap());
+        let brought = self.shards.checkpoint(&memtable, self.memtables, counts).unwrap();
+        copy.into_iter().for_each(|copy| copy.take_in(&memtable, brought[copy.index()]).unwrap());
     }
 
     fn make(&mut self, step: Step) {
@@ -164,12 +164,12 @@ impl Model {
             }
         }
         assert_eq!(self.shards.lying().unwrap(), lying, "else it is given up, or kept for nothing");
-        for wanted in [Wanted::All, Wanted::Of(KEYSPACES[1], b"")] {
+        for wanted in [ScanFilter::All, ScanFilter::Prefix(KEYSPACES[1], b"")] {
             let (mut from, mut found) = (Vec::new(), Vec::new());
             loop {
                 let range = (&from[..], Bound::Unbounded);
                 let page =
-                    self.shards.stretch(Space::Records, range, wanted, (50, 1 << 20)).unwrap();
+                    self.shards.scan_chunk(Space::Records, range, wanted, (50, 1 << 20)).unwrap();
                 let next = page.next();
                 found.extend(page.records.into_iter().filter(|(_, value)| !value.is_empty()));
                 let Some(next) = next else { break };
@@ -179,7 +179,7 @@ impl Model {
             assert!(expected.eq(found.iter().map(|(key, value)| (key, value))));
         }
         for (start, keyspace) in self.records.keys().step_by(50).zip(KEYSPACES.iter().cycle()) {
-            let wanted = Wanted::Of(*keyspace, b"");
+            let wanted = ScanFilter::Prefix(*keyspace, b"");
             let first = self.records.range(start.clone()..).find(|(key, _)| wanted.takes(key));
             let (token, ..) = record::parse_key(start).unwrap();
             let leaf = self.shards.next_leaf(keyspace.0, Span::leaf_of(token).first).unwrap();
@@ -218,13 +218,13 @@ impl Model {
 #[test]
 fn without_runs_records_are_counted_in_the_table() {
     let model = Model::new();
-    let mut layer = Layer::default();
+    let mut memtable = Memtable::default();
     for (key, value) in &model.records {
         let (key, value) = (key.clone(), value.clone());
-        layer.insert(Entry::Record { space: Space::Records, key, value });
+        memtable.insert(Entry::Record { space: Space::Records, key, value });
     }
-    // As when a crash left some of a layer in the table, and not how many that makes.
-    model.shards.checkpoint(&layer, 9, [0; SHARDS]).unwrap();
+    // As when a crash left some of a memtable in the table, and not how many that makes.
+    model.shards.checkpoint(&memtable, 9, [0; SHARDS]).unwrap();
     assert_eq!(model.shards.records().unwrap(), model.counts());
 }
 

@@ -5,7 +5,7 @@ use super::tables::{self, table};
 use super::{DatabaseError, OpenTable, Shard, leaf_of};
 use crate::record::{self, Place};
 use crate::run::{self, SharedFilter};
-use crate::scan_chunk::{LOOKS_MAX, Stretch, Wanted};
+use crate::scan_chunk::{LOOKS_MAX, ScanChunk, ScanFilter};
 use crate::wal::Space;
 use bytes::Bytes;
 use kvd_core::quorum::scan::Order;
@@ -79,7 +79,8 @@ impl View {
         let mut next = Some([after, &[0]].concat());
         while let Some(start) = next.take().filter(|_| lying.len() < limit) {
             let range = (&start[..], Bound::Unbounded);
-            let page = self.stretch(range, Wanted::All, (LOOKS_MAX, usize::MAX), LEAVES - 1)?;
+            let page =
+                self.scan_chunk(range, ScanFilter::All, (LOOKS_MAX, usize::MAX), LEAVES - 1)?;
             next = page.next();
             for (key, stored) in page.records {
                 let place = record::place(&key, &stored);
@@ -92,13 +93,13 @@ impl View {
 
     /// What there is in a range of what is wanted, up to `limit` records or about `bytes_max`; the range ends in
     /// `last_leaf`.
-    pub(super) fn stretch(
+    pub(super) fn scan_chunk(
         &self,
         (start, end): (&[u8], Bound<&[u8]>),
-        wanted: Wanted<'_>,
+        wanted: ScanFilter<'_>,
         bounds: (usize, usize),
         last_leaf: u32,
-    ) -> Result<Stretch, DatabaseError> {
+    ) -> Result<ScanChunk, DatabaseError> {
         let older = self.in_table((start, end), wanted, bounds, last_leaf)?;
         let range = (Bound::Included(start), end);
         self.under_runs(older, range, (wanted, bounds.0), Order::Ascending)
@@ -111,9 +112,9 @@ impl View {
         (low, high): (&[u8], &[u8]),
         order: Order,
         (limit, bytes_max): (usize, usize),
-    ) -> Result<Stretch, DatabaseError> {
+    ) -> Result<ScanChunk, DatabaseError> {
         let mut entries = self.table.range::<&[u8]>(low..high)?;
-        let (mut found, mut bytes) = (Stretch::default(), 0);
+        let (mut found, mut bytes) = (ScanChunk::default(), 0);
         while let Some(entry) = match order {
             Order::Ascending => entries.next(),
             Order::Descending => entries.next_back(),
@@ -128,41 +129,41 @@ impl View {
             }
         }
         let range = (Bound::Included(low), Bound::Excluded(high));
-        self.under_runs(found, range, (Wanted::All, limit), order)
+        self.under_runs(found, range, (ScanFilter::All, limit), order)
     }
 
     /// What runs have in a range over what the table has.
     fn under_runs(
         &self,
-        older: Stretch,
+        older: ScanChunk,
         (start, end): Range<'_>,
-        wanted: (Wanted<'_>, usize),
+        wanted: (ScanFilter<'_>, usize),
         order: Order,
-    ) -> Result<Stretch, DatabaseError> {
+    ) -> Result<ScanChunk, DatabaseError> {
         let reached = older.through.as_deref();
         let range = match (reached, order) {
             (None, _) => (start, end),
             (Some(reached), Order::Ascending) => (start, Bound::Included(reached)),
             (Some(reached), Order::Descending) => (Bound::Included(reached), end),
         };
-        let mut newer = Stretch::default();
+        let mut newer = ScanChunk::default();
         for run in self.runs.iter() {
-            let found = run.stretch(self.blocks()?, range, wanted, order)?;
-            if found != Stretch::default() {
+            let found = run.scan_chunk(self.blocks()?, range, wanted, order)?;
+            if found != ScanChunk::default() {
                 newer = newer.over(found, order);
             }
         }
-        Ok(if newer == Stretch::default() { older } else { newer.over(older, order) })
+        Ok(if newer == ScanChunk::default() { older } else { newer.over(older, order) })
     }
 
     fn in_table(
         &self,
         (start, end): (&[u8], Bound<&[u8]>),
-        wanted: Wanted<'_>,
+        wanted: ScanFilter<'_>,
         (limit, bytes_max): (usize, usize),
         last_leaf: u32,
-    ) -> Result<Stretch, DatabaseError> {
-        let (mut found, mut bytes, mut looks) = (Stretch::default(), 0, 0);
+    ) -> Result<ScanChunk, DatabaseError> {
+        let (mut found, mut bytes, mut looks) = (ScanChunk::default(), 0, 0);
         let mut next = Some(start.to_vec());
         while let Some(from) = next.take() {
             let mut passed_over = 0;
@@ -182,7 +183,7 @@ impl View {
                     found.through = Some(Bytes::copy_from_slice(key));
                     return Ok(found);
                 }
-                if let Wanted::Of(keyspace, _) = wanted
+                if let ScanFilter::Prefix(keyspace, _) = wanted
                     && passed_over == PASSED_OVER_MAX
                 {
                     next = self.further(keyspace.0, key, last_leaf)?;

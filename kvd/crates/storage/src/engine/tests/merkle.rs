@@ -1,4 +1,4 @@
-//! The tree and the list of tombstones, as checkpoints leave them.
+//! The Merkle tree and the tombstone index after checkpoints.
 
 use super::{key, let_go, open, put};
 use crate::engine::Store;
@@ -31,7 +31,7 @@ fn a_damaged_copy_is_in_the_tree_as_one_unlike_all_others_and_can_be_given_up() 
         key: stored_key.clone().into(),
         value: bytes.into(),
     };
-    write(&store.inner.recent).active.insert(record);
+    write(&store.inner.memtables).active.insert(record);
     checkpoint();
     let damaged = store.sums(keyspace, &whole).unwrap();
     assert!(damaged != healthy && damaged != [0]);

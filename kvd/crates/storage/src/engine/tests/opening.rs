@@ -96,7 +96,7 @@ fn starting_again_and_again_does_not_pile_up_log() {
             put(&store, "k", "v", start + 1);
         } // else idle
         let until = clock::now() + Duration::from_secs(60);
-        while read(&store.inner.recent).frozen.is_some() {
+        while read(&store.inner.memtables).frozen.is_some() {
             assert!(clock::now() < until, "what was read back is never brought in");
             std::thread::yield_now();
         }

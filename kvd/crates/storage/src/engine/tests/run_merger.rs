@@ -1,9 +1,9 @@
-//! Runs and tables under a load that never pauses.
+//! Merging of sorted runs under continuous load.
 
 use super::*;
 use std::collections::VecDeque;
 
-/// Enough that what a few layers bring stays in runs.
+/// Enough that what a few memtables bring stays in runs.
 const KEYS: u64 = 10_000;
 
 /// Some hundred records.
@@ -28,7 +28,7 @@ fn merges_keep_up_with_writes_that_never_pause() {
     store.merge_all(all).blocking_recv().unwrap().unwrap();
     store.checkpoint().blocking_recv().unwrap().unwrap();
 
-    let (mut under_way, mut layers) = (VecDeque::new(), 0);
+    let (mut under_way, mut memtables) = (VecDeque::new(), 0);
     let brought_in = || store.inner.brought_in.load(std::sync::atomic::Ordering::Acquire);
     let before = brought_in();
     let owed_ms = || store.inner.merges_owed_ms.load(std::sync::atomic::Ordering::Relaxed);
@@ -41,12 +41,12 @@ fn merges_keep_up_with_writes_that_never_pause() {
             under_way.pop_front().unwrap().blocking_recv().unwrap().unwrap();
         }
         let now = brought_in() - before;
-        if now > layers {
-            layers = now;
-            // Then no layer would come in before a whole table is merged, and all writes would wait.
-            assert!(!store.inner.shards.is_behind(), "after {layers} layers");
+        if now > memtables {
+            memtables = now;
+            // Then no memtable would come in before a whole table is merged, and all writes would wait.
+            assert!(!store.inner.shards.is_behind(), "after {memtables} memtables");
         }
-        if layers >= 100 {
+        if memtables >= 100 {
             break;
         }
     }

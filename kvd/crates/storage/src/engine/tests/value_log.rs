@@ -1,4 +1,4 @@
-//! Large records, which stay in the log.
+//! Large records, which stay in the log, and value-log garbage collection.
 
 use super::{OPTIONS, key, let_go, open, put};
 use crate::engine::Store;
