@@ -1,0 +1,278 @@
+//! The byte format of the write-ahead log, and the names of its files.
+//!
+//! ```text
+//! segment header: magic "KVDW" · format u8 = 1 · number u64 · groups in the previous segment u32 ·
+//!                 salt u64 · crc32 u32
+//! commit group:   magic "GRUP" · segment u64 · index u32 · length u32 · crc32 u32 · entries
+//! entry:          kind u8 (1 record, 2 fact, 3 hint) · key length u16 · value length u32 · key · value
+//! ```
+//!
+//! Integers are big-endian. The header and each group are padded to whole blocks. A group's checksum
+//! covers the segment's random salt, the fields between the magic and the checksum, and the entries.
+//! The salt prevents replay from accepting leftovers in a recycled segment, or a client's value that
+//! imitates a group.
+
+use crate::record;
+use bytes::{Buf, BufMut, Bytes};
+
+/// Unit in which groups are placed, bytes: no smaller write of a disk or page cache spans two.
+pub(super) const BLOCK: usize = 4096;
+
+/// Length of a segment, bytes, but in tests. A group that does not fit gets a longer one of its own.
+pub const SEGMENT_BYTES: u64 = 16 * 1024 * 1024;
+
+const FORMAT: u8 = 1;
+const HEAD_BYTES: usize = 4 + 1 + 8 + 4 + 8 + 4;
+const SEGMENT_MAGIC: &[u8; 4] = b"KVDW";
+const GROUP_MAGIC: &[u8; 4] = b"GRUP";
+pub(super) const GROUP_HEAD_BYTES: usize = 4 + 8 + 4 + 4 + 4;
+const ENTRY_HEAD_BYTES: usize = 1 + 2 + 4;
+/// In a segment's header: the segment before was not read, so how much it held is not known.
+pub(super) const UNKNOWN: u32 = u32::MAX;
+/// Bits of a position that count groups: a segment has fewer blocks.
+const POSITION_GROUP_BITS: u32 = 16;
+const RECORD: u8 = 1;
+const FACT: u8 = 2;
+const HINT: u8 = 3;
+
+/// What a stored record is for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Space {
+    /// This node's own copy, under the stored key.
+    Records,
+    /// What another node is to be given, under that node's uid and the stored key.
+    Hints,
+}
+
+/// Something the log carries.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Entry {
+    /// A record under its key: the whole new state of the key.
+    Record {
+        /// What it is for.
+        space: Space,
+        /// Its key there.
+        key: Bytes,
+        /// Record; empty: the key is gone.
+        value: Bytes,
+    },
+    /// A fact of the node.
+    Fact {
+        /// Its name.
+        name: String,
+        /// Its value; empty: the fact is gone.
+        value: Bytes,
+    },
+}
+
+impl Entry {
+    /// The same as the database is to have it, once it was written with its value in this place.
+    pub fn stored(self, place: (u64, u64)) -> Self {
+        match self {
+            Self::Record { space, key, value } => {
+                let value = record::stored(&key, &value, place);
+                Self::Record { space, key, value }
+            }
+            fact @ Self::Fact { .. } => fact,
+        }
+    }
+
+    /// The same in memory of its own: what was read back shares that of its whole segment.
+    pub fn detached(self) -> Self {
+        let detached = |bytes: Bytes| Bytes::copy_from_slice(&bytes);
+        match self {
+            Self::Record { space, key, value } => {
+                Self::Record { space, key: detached(key), value: detached(value) }
+            }
+            Self::Fact { name, value } => Self::Fact { name, value: detached(value) },
+        }
+    }
+}
+
+/// A group of entries being put together.
+#[derive(Debug)]
+pub struct Group {
+    bytes: Vec<u8>,
+}
+
+impl Default for Group {
+    fn default() -> Self {
+        Self { bytes: vec![0; GROUP_HEAD_BYTES] }
+    }
+}
+
+impl Group {
+    /// Adds a record; says where in the group it begins.
+    pub fn record(&mut self, space: Space, key: &[u8], value: &[u8]) -> u64 {
+        let kind = match space {
+            Space::Records => RECORD,
+            Space::Hints => HINT,
+        };
+        self.entry(kind, key, value);
+        (self.bytes.len() - value.len()) as u64
+    }
+
+    /// Adds a fact.
+    pub fn fact(&mut self, name: &str, value: &[u8]) {
+        self.entry(FACT, name.as_bytes(), value);
+    }
+
+    /// An empty one, in the memory of this unless that is much.
+    pub fn emptied(mut self) -> Self {
+        const KEPT_BYTES_MAX: usize = 1024 * 1024;
+        self.bytes.truncate(GROUP_HEAD_BYTES);
+        self.bytes.shrink_to(KEPT_BYTES_MAX);
+        self
+    }
+
+    /// How long it is so far.
+    pub fn bytes(&self) -> usize {
+        self.bytes.len()
+    }
+
+    /// Its length in the log, including padding.
+    pub(super) fn padded_bytes(&self) -> u64 {
+        self.bytes.len().next_multiple_of(BLOCK) as u64
+    }
+
+    /// Whether nothing was added.
+    pub fn is_empty(&self) -> bool {
+        self.bytes.len() == GROUP_HEAD_BYTES
+    }
+
+    fn entry(&mut self, kind: u8, key: &[u8], value: &[u8]) {
+        assert!(key.len() <= usize::from(u16::MAX), "a stored key is at most some 4 KiB");
+        assert!(value.len() < u32::MAX as usize, "a record is at most some hundred MiB");
+        self.bytes.put_u8(kind);
+        self.bytes.put_u16(key.len() as u16);
+        self.bytes.put_u32(value.len() as u32);
+        self.bytes.put_slice(key);
+        self.bytes.put_slice(value);
+    }
+
+    /// The finished bytes, padded to whole blocks.
+    pub(super) fn seal(&mut self, salt: u64, segment: u64, index: u32) -> &[u8] {
+        let length = (self.bytes.len() - GROUP_HEAD_BYTES) as u32;
+        let (mut head, body) = self.bytes.split_at_mut(GROUP_HEAD_BYTES);
+        head.put_slice(GROUP_MAGIC);
+        head.put_u64(segment);
+        head.put_u32(index);
+        head.put_u32(length);
+        head.put_u32(group_checksum(salt, segment, index, body));
+        self.bytes.resize(self.bytes.len().next_multiple_of(BLOCK), 0);
+        &self.bytes
+    }
+}
+
+fn group_checksum(salt: u64, segment: u64, index: u32, body: &[u8]) -> u32 {
+    let mut hasher = crc32fast::Hasher::new();
+    hasher.update(&salt.to_be_bytes());
+    hasher.update(&segment.to_be_bytes());
+    hasher.update(&index.to_be_bytes());
+    hasher.update(&(body.len() as u32).to_be_bytes());
+    hasher.update(body);
+    hasher.finalize()
+}
+
+/// How far a log has got that has so many groups in segment `number`: greater after every group, and
+/// after every start, since segments are numbered on.
+pub(super) fn position(number: u64, groups: u32) -> u64 {
+    let groups = u64::from(groups).min((1 << POSITION_GROUP_BITS) - 1);
+    (number << POSITION_GROUP_BITS) | groups
+}
+
+/// What an entry takes of a segment, bytes.
+pub fn entry_bytes(key_bytes: usize, value_bytes: u32) -> u64 {
+    (ENTRY_HEAD_BYTES + key_bytes) as u64 + u64::from(value_bytes)
+}
+
+/// The segment that a log had got to with this position.
+pub fn segment_at(position: u64) -> u64 {
+    position >> POSITION_GROUP_BITS
+}
+
+/// Whether a file is one of the log's, by its name.
+pub fn is_segment(name: &str) -> bool {
+    name.starts_with("log-")
+}
+
+pub(crate) fn segment_name(number: u64) -> String {
+    format!("log-{number:020}")
+}
+
+/// The first block of a segment.
+pub(super) fn segment_head(number: u64, groups_before: u32, salt: u64) -> Vec<u8> {
+    let mut head = Vec::with_capacity(BLOCK);
+    head.put_slice(SEGMENT_MAGIC);
+    head.put_u8(FORMAT);
+    head.put_u64(number);
+    head.put_u32(groups_before);
+    head.put_u64(salt);
+    head.put_u32(crc32fast::hash(&head));
+    head.resize(BLOCK, 0);
+    head
+}
+
+/// Parses the header of segment `number`. Returns the number of groups in the previous segment (0 if
+/// unknown) and the salt, or `None` if the header is corrupt or belongs to another segment.
+pub(super) fn parse_segment_head(segment: &[u8], number: u64) -> Option<(u32, u64)> {
+    let (mut head, mut checksum) = segment.get(..HEAD_BYTES)?.split_at(HEAD_BYTES - 4);
+    if crc32fast::hash(head) != checksum.get_u32() {
+        return None;
+    }
+    head = head.strip_prefix(SEGMENT_MAGIC)?;
+    if head.get_u8() != FORMAT || head.get_u64() != number {
+        return None;
+    }
+    let (groups, salt) = (head.get_u32(), head.get_u64());
+    Some((if groups == UNKNOWN { 0 } else { groups }, salt))
+}
+
+/// Whether a block starts like a group of segment `number`. The checksum is not verified.
+pub(super) fn starts_like_group(block: &[u8], number: u64) -> bool {
+    block.strip_prefix(GROUP_MAGIC).is_some_and(|rest| rest.starts_with(&number.to_be_bytes()))
+}
+
+/// Entries of a group, each with where in it its value begins.
+type Entries = Vec<(usize, Entry)>;
+
+/// A group of segment `number` at the start of `bytes`: its index, entries, each with where in the group
+/// its value begins, and length in whole blocks.
+pub(super) fn parse_group(bytes: &Bytes, salt: u64, number: u64) -> Option<(u32, Entries, usize)> {
+    let mut head = bytes.get(..GROUP_HEAD_BYTES)?;
+    if head.copy_to_bytes(4)[..] != GROUP_MAGIC[..] || head.get_u64() != number {
+        return None;
+    }
+    let (index, length, checksum) = (head.get_u32(), head.get_u32() as usize, head.get_u32());
+    let end = GROUP_HEAD_BYTES.checked_add(length).filter(|end| *end <= bytes.len())?;
+    let mut body = bytes.slice(GROUP_HEAD_BYTES..end);
+    if group_checksum(salt, number, index, &body) != checksum {
+        return None;
+    }
+    let mut entries = Vec::new();
+    while !body.is_empty() {
+        let (length, entry) = parse_entry(&mut body)?;
+        entries.push((end - body.len() - length, entry));
+    }
+    Some((index, entries, end.next_multiple_of(BLOCK)))
+}
+
+/// The entry that `body` begins with, and how long its value is.
+fn parse_entry(body: &mut Bytes) -> Option<(usize, Entry)> {
+    if body.len() < ENTRY_HEAD_BYTES {
+        return None;
+    }
+    let (kind, key, value) = (body.get_u8(), body.get_u16() as usize, body.get_u32() as usize);
+    if body.len() < key.checked_add(value)? {
+        return None;
+    }
+    let (key, value) = (body.split_to(key), body.split_to(value));
+    let length = value.len();
+    let entry = match kind {
+        RECORD => Entry::Record { space: Space::Records, key, value },
+        HINT => Entry::Record { space: Space::Hints, key, value },
+        FACT => Entry::Fact { name: String::from_utf8(key.to_vec()).ok()?, value },
+        _ => return None,
+    };
+    Some((length, entry))
+}

@@ -1,0 +1,127 @@
+//! The pool of spare segment files, which keeps the writer from waiting while a new file is zero-filled.
+
+use super::format::segment_name;
+use crate::disk::{Disk, DiskFile, is_full};
+use crate::locks::lock;
+use kvd_runtime::clock;
+use std::io;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+
+/// Segments kept for use again: about what is written between two checkpoints, which give back as much, and those
+/// kept ready. More are removed, and a new one is written twice.
+const SPARES_MAX: usize = 10;
+
+/// Segments kept ready once one was written to its end: a checkpoint may begin a segment right after a group did, and
+/// all writes would wait while it is filled. Until then, one.
+pub(super) const READY_IF_BUSY: usize = 2;
+
+/// Segments to be used again.
+#[derive(Debug)]
+pub struct Spares {
+    disk: Arc<dyn Disk>,
+    segment_bytes: u64,
+    names: Mutex<Vec<String>>,
+    /// How many there are to be at least.
+    ready: AtomicUsize,
+}
+
+impl Spares {
+    /// Adopts the spare files among `files`, and removes those whose creation was interrupted.
+    pub(super) fn open(
+        disk: Arc<dyn Disk>,
+        segment_bytes: u64,
+        files: &[String],
+    ) -> io::Result<Self> {
+        let mut names = Vec::new();
+        for name in files.iter().filter(|name| name.starts_with("spare-")) {
+            if disk.len(name)? == segment_bytes {
+                names.push(name.clone());
+            } else {
+                disk.remove(name)?;
+            }
+        }
+        Ok(Self { disk, segment_bytes, names: Mutex::new(names), ready: 1.into() })
+    }
+
+    /// Takes back a segment in which nothing lies any more. Where room `is_short` it is removed, unless it
+    /// is the only spare one.
+    pub fn recycle(&self, number: u64, is_short: bool) -> io::Result<()> {
+        let (name, spare) = (segment_name(number), format!("spare-{number:020}"));
+        let keep = {
+            let names = self.names();
+            let max = if is_short { 1 } else { SPARES_MAX };
+            names.len() < max && self.disk.len(&name)? == self.segment_bytes
+        };
+        if !keep {
+            return self.disk.remove(&name);
+        }
+        self.disk.rename(&name, &spare)?;
+        self.names().push(spare);
+        Ok(())
+    }
+
+    /// Whether as many are ready as there are to be.
+    pub fn are_enough(&self) -> bool {
+        self.names().len() >= self.ready.load(Ordering::Relaxed)
+    }
+
+    /// Removes all but those that a busy log keeps ready.
+    pub fn trim(&self) -> io::Result<()> {
+        let mut names = self.names();
+        let kept = names.len().min(READY_IF_BUSY);
+        let surplus = names.split_off(kept);
+        drop(names); // removing takes a while, and the writer may want one
+        surplus.iter().try_for_each(|name| self.disk.remove(name))
+    }
+
+    /// Makes one more unless there are enough, so that the writer need not wait for that. Where there is no room the
+    /// writer sees to it, who can have the reserve given up.
+    pub fn prepare(&self) -> io::Result<()> {
+        if self.are_enough() {
+            return Ok(());
+        }
+        let spare = new_spare();
+        match self.disk.open(&spare)?.fill(self.segment_bytes) {
+            Err(error) if is_full(&error) => return self.disk.remove(&spare),
+            outcome => outcome?,
+        }
+        self.disk.sync_names()?;
+        self.names().push(spare);
+        Ok(())
+    }
+
+    /// Removes a file of `length` bytes from the pool, or creates one. Returns it with its name.
+    pub(super) fn take(&self, length: u64) -> io::Result<(String, Box<dyn DiskFile>)> {
+        let pooled = if length == self.segment_bytes { self.names().pop() } else { None };
+        let is_new = pooled.is_none();
+        let name = pooled.unwrap_or_else(new_spare);
+        let file = self.disk.open(&name)?;
+        if is_new {
+            file.fill(length)?;
+        }
+        Ok((name, file))
+    }
+
+    /// Keeps more segments ready from now on, because the log has filled one.
+    pub(super) fn mark_busy(&self) {
+        self.ready.store(READY_IF_BUSY, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.names().is_empty()
+    }
+
+    pub(super) fn segment_bytes(&self) -> u64 {
+        self.segment_bytes
+    }
+
+    fn names(&self) -> std::sync::MutexGuard<'_, Vec<String>> {
+        lock(&self.names)
+    }
+}
+
+/// A name of its own: another thread may be about to take, and rename, one made before.
+fn new_spare() -> String {
+    format!("spare-{:016x}", clock::random_u64())
+}
