@@ -1,90 +1,260 @@
-//! Whatever bytes arrive or lie on a disk: every decoder takes them or refuses them, and neither
-//! panics nor asks for memory that the bytes cannot fill. Noise, and samples of the real formats that
-//! were tampered with.
+//! Seeded mutation fuzzing of the daemon's decoders. Each must reject an input or produce a value that
+//! can be used without a panic. Checksums and seals are recomputed after a mutation, because the
+//! parsers behind them would otherwise never run.
 
 use bytes::Bytes;
 use foca::Codec;
 use kvd_cluster::membership::documents;
 use kvd_coordinator::value;
-use kvd_core::id::{ClusterId, KeyspaceId};
+use kvd_core::id::{ClusterId, Incarnation, KeyspaceId, RequestId};
 use kvd_core::key::Key;
 use kvd_core::membership::gossip::Packets;
-use kvd_core::placement::history::Parts;
-use kvd_core::placement::layout::Layout;
+use kvd_core::paxos::{Register, change};
+use kvd_core::placement::history::{History, Parts};
+use kvd_core::placement::layout::{Change, Layout, Member};
 use kvd_core::version::context::Sealer;
-use kvd_core::version::object::{Object, Scope};
+use kvd_core::version::hlc::{Counter, HybridClock};
+use kvd_core::version::object::{Intent, Minter, Object, Outline, Record, Scope};
+use kvd_core::version::vector::Actor;
 use kvd_maintenance::change::ops;
-use kvd_storage::record;
+use kvd_storage::record::{self, BadRecord};
 use proptest::prelude::*;
+use proptest::test_runner::TestRunner;
 use prost::Message;
 use proto::tls::Facts;
 use proto::v1;
+use siphasher::sip128::SipHasher24;
+use std::cell::Cell;
+use std::fs;
+use std::path::Path;
+use std::sync::{Arc, LazyLock};
 
-/// Samples that are whole: those of `kvd/tests/formats`.
-const SAMPLES: [&[u8]; 11] = [
-    include_bytes!("../formats/object-v1.bin"),
-    include_bytes!("../formats/object-v2.bin"),
-    include_bytes!("../formats/object-v3.bin"),
-    include_bytes!("../formats/object-v4.bin"),
-    include_bytes!("../formats/record-v1.bin"),
-    include_bytes!("../formats/context-v1.bin"),
-    include_bytes!("../formats/layout-v1.bin"),
-    include_bytes!("../formats/layout-v2.bin"),
-    include_bytes!("../formats/layout-v3.bin"),
-    include_bytes!("../formats/layout-v4.bin"),
-    include_bytes!("../formats/object-v5.bin"),
+const SECRET: [u8; 16] = [7; 16];
+
+/// The number of mutations of each sample.
+const CASES: u32 = 2000;
+
+/// The decoder for each family of samples in `formats/`, by file name prefix. A decoder returns
+/// whether it accepted the input. `None` marks a format that is private to the storage crate, whose
+/// own tests cover it.
+const FAMILIES: [(&str, Option<Decoder>); 6] = [
+    ("object-", Some(decode_object)),
+    ("record-", Some(decode_record)),
+    ("context-", Some(decode_context)),
+    ("layout-", Some(decode_layout)),
+    ("log-segment-", None),
+    ("identity-", None),
 ];
 
-/// Noise, or a sample with some bytes changed, cut off, or put twice.
-fn hostile() -> impl Strategy<Value = Vec<u8>> {
-    let noise = prop::collection::vec(any::<u8>(), 0..600);
-    let change = (any::<prop::sample::Index>(), any::<u8>());
-    let tampered = (
-        prop::sample::select(SAMPLES.to_vec()),
-        prop::collection::vec(change, 0..6),
-        prop::option::of(any::<prop::sample::Index>()),
-        any::<bool>(),
-    );
-    let tampered = tampered.prop_map(|(sample, changes, cut, twice)| {
-        let mut bytes = sample.to_vec();
-        for (at, byte) in changes {
-            let at = at.index(bytes.len());
-            bytes[at] = byte;
+type Decoder = fn(&[u8]) -> bool;
+
+#[test]
+fn mutated_samples_of_every_format_are_rejected_or_usable() {
+    for (name, sample) in samples("") {
+        let family = FAMILIES.iter().find(|(prefix, _)| name.starts_with(prefix));
+        if let (_, Some(decode)) = family.unwrap_or_else(|| panic!("{name} has no decoder")) {
+            fuzz(&name, &sample, decode);
         }
-        if let Some(cut) = cut {
-            bytes.truncate(cut.index(bytes.len()));
-        }
-        if twice {
-            bytes.extend(bytes.clone());
-        }
-        bytes
-    });
-    prop_oneof![noise, tampered]
+    }
 }
 
-/// What is left of the bytes if a message is made of them and shown to who decodes further.
-fn every_decoder(bytes: &[u8]) {
-    let shared = Bytes::copy_from_slice(bytes);
-    let key = Key::new(KeyspaceId::of("default"), Bytes::from_static(b"k")).unwrap();
+#[test]
+fn mutated_outlines_are_rejected_or_usable() {
+    for (name, sample) in samples("object-") {
+        let object = Object::decode(sample.into()).unwrap();
+        let mut encoded = Vec::new();
+        Outline::of(&object).encode_into(&mut encoded);
+        fuzz(&name, &encoded, |bytes| decode_outline(bytes, &object));
+    }
+}
 
-    if let Ok(object) = Object::decode(shared.clone()) {
-        // What was taken can be written, and shown or refused.
-        assert_eq!(Object::decode(object.encode().into()), Ok(object.clone()));
-        for visible in object.visible(0, |_| 0) {
-            let _ = visible.record.value.as_ref().map(value::restore);
+/// Mutates a layout before compressing it, because few mutations of a Zstandard frame decompress.
+#[test]
+fn mutated_layout_deltas_are_rejected_or_usable() {
+    let (name, sample) = samples("layout-").pop().unwrap();
+    let no_tables = zstd::bulk::compress(&[], 1).unwrap();
+    fuzz(&name, &sample, |bytes| {
+        let facts = zstd::bulk::compress(bytes, 1).unwrap();
+        let delta = [&(facts.len() as u32).to_be_bytes()[..], &facts, &no_tables].concat();
+        Layout::from_delta(&LAYOUT, &delta).is_ok()
+    });
+}
+
+#[test]
+fn mutated_layout_histories_are_rejected_or_usable() {
+    let heavier = Member { weight: 9, ..LAYOUT.members()[0].clone() };
+    let child = LAYOUT.changed(&[Change::Set(heavier)], Vec::new(), None).unwrap();
+    let history = History::new(Layout::clone(&LAYOUT)).with_child(child).unwrap();
+    let stored = |id| history.layouts().iter().find(|layout| layout.id() == id).cloned();
+    fuzz("history", &documents::encode(&history).0, |bytes| {
+        documents::decode(bytes, stored).is_ok()
+    });
+}
+
+#[test]
+fn noise_and_other_formats_are_safe_for_every_decoder() {
+    let samples = samples("").into_iter().map(|(_, sample)| sample);
+    let samples = prop::sample::select(samples.collect::<Vec<_>>());
+    let noise = prop::collection::vec(any::<u8>(), 0..600);
+    let input = prop_oneof![3 => noise, 1 => samples.prop_flat_map(mutations)];
+    let outcome = runner(4 * CASES).run(&input, |bytes| {
+        FAMILIES.iter().filter_map(|(_, decode)| *decode).for_each(|decode| _ = decode(&bytes));
+        decode_outline(&bytes, &COUNTER);
+        decode_messages(&bytes);
+        Ok(())
+    });
+    outcome.unwrap();
+}
+
+/// Decodes mutations of a sample. Some must be accepted, which shows that they pass any checksum and
+/// reach the code that uses the decoded value.
+fn fuzz(name: &str, sample: &[u8], decode: impl Fn(&[u8]) -> bool) {
+    assert!(decode(sample), "{name} is rejected");
+    let accepted = Cell::new(0);
+    let outcome = runner(CASES).run(&mutations(sample.to_vec()), |bytes| {
+        // A decoder recomputes checksums, so a change of the checksum alone also counts.
+        accepted.set(accepted.get() + u32::from(bytes != sample && decode(&bytes)));
+        Ok(())
+    });
+    outcome.unwrap_or_else(|error| panic!("{name}: {error}"));
+    let accepted = accepted.get();
+    // A layout has no checksum, but consists mostly of a table in which few changes are valid.
+    let percent = if name.starts_with("layout-") { 2 } else { 8 };
+    assert!(100 * accepted >= percent * CASES, "{name}: only {accepted} of {CASES} were accepted");
+}
+
+fn runner(cases: u32) -> TestRunner {
+    let config = ProptestConfig { cases, failure_persistence: None, ..Default::default() };
+    TestRunner::new_with_rng(config, TestRunner::deterministic().new_rng())
+}
+
+/// The sample with a few edits: a changed byte, an extreme integer, a truncation or a repetition.
+fn mutations(sample: Vec<u8>) -> impl Strategy<Value = Vec<u8>> {
+    let edit = (0..12_u8, any::<prop::sample::Index>(), any::<u8>());
+    prop::collection::vec(edit, 1..4).prop_map(move |edits| {
+        let mut bytes = sample.clone();
+        for (kind, at, byte) in edits {
+            let at = at.index(bytes.len());
+            let run = at..bytes.len().min(at + 1 + usize::from(byte % 16));
+            match kind {
+                0..=3 => bytes[at] = byte,
+                4 | 5 => bytes[at] = bytes[at].wrapping_add(1),
+                6 => bytes[at] = bytes[at].wrapping_sub(1),
+                7 | 8 => bytes[run].fill(0xff),
+                9 => bytes[run].fill(0),
+                10 => bytes.truncate(at + 1),
+                _ => bytes.extend_from_within(at..),
+            }
         }
-        let _ = (object.context(Scope::VisibleAt(0)), object.retirement_digest());
-    }
-    let _ = record::decode(&record::stored_key(&key), shared.clone());
-    let _ = record::parse_key(bytes);
-    let sealer = Sealer::new(ClusterId(1), [7; 16]);
-    let _ = sealer.open(&key, &shared);
+        bytes
+    })
+}
 
-    if let Ok(layout) = Layout::decode(bytes) {
-        assert_eq!(Layout::decode(&layout.encode()).unwrap().id(), layout.id());
+/// The names and contents of the files in `formats/` whose name has this prefix, sorted by name.
+fn samples(prefix: &str) -> Vec<(String, Vec<u8>)> {
+    let files = fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/formats")).unwrap();
+    let mut samples: Vec<_> = files
+        .map(|file| file.unwrap())
+        .map(|file| (file.file_name().into_string().unwrap(), fs::read(file.path()).unwrap()))
+        .filter(|(name, _)| name.starts_with(prefix))
+        .collect();
+    assert!(!samples.is_empty(), "no sample starts with {prefix}");
+    samples.sort();
+    samples
+}
+
+/// The key of all samples.
+static KEY: LazyLock<Key> =
+    LazyLock::new(|| Key::new(KeyspaceId::of("default"), Bytes::from_static(b"k")).unwrap());
+
+static COUNTER: LazyLock<Object> =
+    LazyLock::new(|| Object::decode(samples("object-v5").remove(0).1.into()).unwrap());
+
+static LAYOUT: LazyLock<Arc<Layout>> =
+    LazyLock::new(|| Arc::new(Layout::decode(&samples("layout-v2").remove(0).1).unwrap()));
+
+fn decode_object(bytes: &[u8]) -> bool {
+    Object::decode(Bytes::copy_from_slice(bytes)).map(use_object).is_ok()
+}
+
+fn use_object(object: Object) {
+    assert_eq!(Object::decode(object.encode().into()).unwrap().encode(), object.encode());
+    for visible in object.visible(0, |_| 0) {
+        let _ = visible.record.value.as_ref().map(value::restore);
     }
-    let base = Layout::decode(SAMPLES[7]).unwrap();
-    let _ = Layout::from_delta(&base, bytes);
+    let _ = (object.context(Scope::VisibleAt(0)), object.retirement_digest(), object.sum(0));
+    COUNTER.clone().merge(&object);
+
+    // A register parses its request history only when it needs it.
+    if !object.history().is_empty() {
+        let register = Register::of(object);
+        let _ = register.lease().map(|lease| lease.expires_at_ms());
+        let retry = change::Change {
+            request: RequestId(3),
+            attempt: change::Attempt::Retry,
+            condition: change::Condition::None,
+            what: change::What::More { by: 7, ends_ms: None },
+        };
+        let proposer = change::Proposer { keeps_history: true, ..Default::default() };
+        retry.apply_after(&proposer, &register, |_| 1);
+    }
+}
+
+fn decode_outline(bytes: &[u8], original: &Object) -> bool {
+    let Ok(outline) = Outline::decode(Bytes::copy_from_slice(bytes)) else { return false };
+    let _ = (outline.ends_ms(), outline.horizon_ms(), outline.newest());
+    let _ = (Outline::of(original).merge(None, &outline), outline.before_merge(original));
+    outline.with_values_of(original).map(|object| object.visible(0, |_| 0));
+    true
+}
+
+/// Recomputes the CRC in bytes 1 to 4, then decodes a record or a pointer to one.
+fn decode_record(bytes: &[u8]) -> bool {
+    let (stored_key, mut bytes) = (record::stored_key(&KEY), bytes.to_vec());
+    if let Some(covered) = bytes.get(5..) {
+        let checksum = crc32fast::hash(&[&stored_key, covered].concat());
+        bytes[1..5].copy_from_slice(&checksum.to_be_bytes());
+    }
+    let bytes = Bytes::from(bytes);
+    let decoded = record::decode(&stored_key, bytes.clone());
+    assert!(!matches!(decoded, Err(BadRecord::Checksum { .. })), "the CRC was not recomputed");
+    decoded.into_iter().for_each(use_object);
+    if record::place(&stored_key, &bytes).is_some() {
+        let logged = record::encode(&stored_key, &COUNTER);
+        let _ = record::resolve(&stored_key, bytes.clone(), Some(logged.into()));
+        let _ = record::outline(&bytes);
+    }
+    let _ = (record::newest(&stored_key, &bytes), record::parse_key(&bytes));
+    !record::derive(&stored_key, &bytes).is_damaged
+}
+
+/// Recomputes the seal in the last 16 bytes, then opens a context and deletes what it covers.
+fn decode_context(bytes: &[u8]) -> bool {
+    let mut bytes = bytes.to_vec();
+    if let Some((body, seal)) = bytes.split_last_chunk_mut() {
+        *seal = SipHasher24::new_with_key(&SECRET).hash(body).as_u128().to_be_bytes();
+    }
+    let Ok(seen) = Sealer::new(ClusterId(1), SECRET).open_seen(&KEY, &bytes.into()) else {
+        return false;
+    };
+    let record =
+        Record { value: None, request: RequestId(99), checksum: 0, rank: None, ends_ms: None };
+    let intent = Intent { context: Some(seen), uses_metadata: true, ..Intent::new(None, record) };
+    let clock = &mut HybridClock::resume(Counter::default());
+    let minter = Minter { incarnation: Incarnation(8), clock, now_ms: 20, fresh_actor: Actor(99) };
+    let _ = Object::coordinate(Some(COUNTER.clone()), &intent, minter);
+    true
+}
+
+fn decode_layout(bytes: &[u8]) -> bool {
+    let Ok(layout) = Layout::decode(bytes) else { return false };
+    assert_eq!(layout.encode(), bytes);
+    true
+}
+
+/// The decoders of messages that have no stored sample.
+fn decode_messages(bytes: &[u8]) {
+    let shared = Bytes::copy_from_slice(bytes);
     for bits in [0, 8, 20, u32::MAX] {
         let _ = Parts::from_bytes(bits, bytes);
     }
@@ -94,11 +264,10 @@ fn every_decoder(bytes: &[u8]) {
     let _ = documents::decode(bytes, |_| None);
     let history = v1::History { layouts: vec![shared.clone()], ..Default::default() };
     let _ = documents::heard(&history, |_| None);
-    let delta =
-        v1::LayoutDelta { base_id: base.id().to_bytes().to_vec().into(), delta: shared.clone() };
+    let base_id = LAYOUT.id().to_bytes().to_vec().into();
+    let delta = v1::LayoutDelta { base_id, delta: shared.clone() };
     let history = v1::History { deltas: vec![delta], ..Default::default() };
-    let base = std::sync::Arc::new(base);
-    let _ = documents::heard(&history, |_| Some(std::sync::Arc::clone(&base)));
+    let _ = documents::heard(&history, |_| Some(Arc::clone(&LAYOUT)));
 
     let _ = v1::LinkRequest::decode(bytes);
     let _ = v1::LinkReply::decode(bytes);
@@ -107,13 +276,4 @@ fn every_decoder(bytes: &[u8]) {
     let status = tonic::Status::with_details(tonic::Code::Internal, "", shared);
     let _ = proto::error::detail(&status);
     let _ = Facts::of(bytes);
-}
-
-proptest! {
-    #![proptest_config(ProptestConfig { cases: 40_000, failure_persistence: None, ..ProptestConfig::default() })]
-
-    #[test]
-    fn no_bytes_are_too_much_for_any_decoder(bytes in hostile()) {
-        every_decoder(&bytes);
-    }
 }

@@ -29,6 +29,8 @@ mod error;
 pub mod identity;
 mod locks;
 pub mod memtable;
+#[cfg(test)]
+mod mutation;
 pub mod record;
 pub mod reserve;
 pub mod run;

@@ -77,13 +77,18 @@ impl<'a> Block<'a> {
         let (keys, values) = rest.split_at_checked(keys_end)?;
         let proven = BLOCK_HEAD_BYTES + ends.len() + keys.len();
         let block = Self { ends, keys, values };
-        (crc32fast::hash(&bytes[4..proven]) == expected && block.is_whole()).then_some(block)
+        (crc32fast::hash(&bytes[4..proven]) == expected && block.has_valid_offsets())
+            .then_some(block)
     }
 
-    /// Whether it has all the values it should.
-    fn is_whole(&self) -> bool {
-        let end = self.ends.last_chunk::<ENDS_BYTES>().map_or(0, |last| u32_at(last, 4));
-        end == self.values.len()
+    /// Whether the offsets are in order and end with the values, so that every record is in bounds.
+    fn has_valid_offsets(&self) -> bool {
+        let mut offsets = self.ends.as_chunks::<ENDS_BYTES>().0.iter();
+        let last = offsets.try_fold((0, 0), |(key_start, value_start), ends| {
+            let (key_end, value_end) = (u32_at(ends, 0), u32_at(ends, 4));
+            (key_start <= key_end && value_start <= value_end).then_some((key_end, value_end))
+        });
+        last == Some((self.keys.len(), self.values.len()))
     }
 
     fn len(&self) -> usize {
@@ -224,6 +229,7 @@ impl Writer {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::mutation::fuzz;
     use proptest::prelude::*;
     use std::collections::BTreeMap;
 
@@ -276,10 +282,47 @@ mod tests {
             damaged[place] ^= 1;
             prop_assert!(Block::open(&damaged).is_none());
         }
+    }
 
-        #[test]
-        fn any_bytes_are_refused_or_read(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
-            let _ = (Head::decode(&bytes), Block::open(&bytes).map(|block| block.records().count()));
-        }
+    fn small_run() -> (Vec<Vec<u8>>, Head) {
+        written(&(0..6).map(|number| (vec![number; 12], vec![number; number.into()])).collect())
+    }
+
+    /// Recomputes the checksum of a block over the bytes that its own fields declare.
+    fn reseal_block(block: &mut [u8]) -> Option<()> {
+        let ends = BLOCK_HEAD_BYTES + u32_at(block.get(4..)?, 0) * ENDS_BYTES;
+        let last = block.get(BLOCK_HEAD_BYTES..ends)?.last_chunk::<ENDS_BYTES>();
+        let keys_end = ends + last.map_or(0, |last| u32_at(last, 0));
+        let checksum = crc32fast::hash(block.get(4..keys_end)?);
+        block[..4].copy_from_slice(&checksum.to_be_bytes());
+        Some(())
+    }
+
+    #[test]
+    fn a_mutated_block_with_a_valid_checksum_is_rejected_or_readable() {
+        fuzz(&small_run().0[0], |mut bytes| {
+            reseal_block(&mut bytes);
+            let Some(block) = Block::open(&bytes) else { return false };
+            for (key, _) in block.records() {
+                block.get(key);
+            }
+            true
+        });
+    }
+
+    #[test]
+    fn a_mutated_head_with_a_valid_checksum_is_rejected_or_usable() {
+        fuzz(&small_run().1.encode(), |mut bytes| {
+            if let Some((checksum, rest)) = bytes.split_first_chunk_mut() {
+                *checksum = crc32fast::hash(rest).to_be_bytes();
+            }
+            let Some(head) = Head::decode(&bytes) else { return false };
+            assert_eq!(head.encode(), bytes);
+            for key in [&[][..], &[3; 12], &[0xff; 20]] {
+                head.may_have(hash(key));
+                assert!(head.block_of(key).is_none_or(|block| block < head.blocks()));
+            }
+            true
+        });
     }
 }

@@ -164,7 +164,7 @@ impl Group {
     }
 }
 
-fn group_checksum(salt: u64, segment: u64, index: u32, body: &[u8]) -> u32 {
+pub(super) fn group_checksum(salt: u64, segment: u64, index: u32, body: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&salt.to_be_bytes());
     hasher.update(&segment.to_be_bytes());

@@ -77,9 +77,9 @@ pub fn entries(
 }
 
 /// A segment being read.
-struct Segment {
-    number: u64,
-    bytes: Bytes,
+pub(super) struct Segment {
+    pub(super) number: u64,
+    pub(super) bytes: Bytes,
 }
 
 impl Segment {
@@ -108,7 +108,7 @@ impl Segment {
 
     /// Applies its groups; returns how many there must have been. With `has_begun` it was given its name by a
     /// kvd that writes the header before. It cannot be shorter than `least`.
-    fn replay(
+    pub(super) fn replay(
         &self,
         (has_begun, least): (bool, u64),
         replayed: &mut Replayed,
@@ -140,7 +140,7 @@ impl Segment {
                         apply((self.number, (at + offset) as u64), entry);
                     }
                     replayed.groups += 1;
-                    expected = index + 1;
+                    expected = index.saturating_add(1);
                     at += length;
                 }
                 _ => {

@@ -1,10 +1,12 @@
 //! The write-ahead log on a real directory.
 
-use super::format::{BLOCK, UNKNOWN, segment_head};
+use super::format::{BLOCK, GROUP_HEAD_BYTES, UNKNOWN, group_checksum, segment_head};
+use super::replay::Segment;
 use super::spares::READY_IF_BUSY;
 use super::*;
 use crate::disk::{Disk, RealDisk};
-use bytes::Bytes;
+use crate::mutation::fuzz;
+use bytes::{Buf, Bytes};
 use std::sync::Arc;
 
 fn record(key: &str, value: &[u8]) -> Entry {
@@ -242,4 +244,30 @@ fn segments_that_are_applied_are_not_replayed() {
     drop(log);
     let (_, _, entries) = open(dir.path(), ended);
     assert_eq!(entries, [record("k", b"2")]);
+}
+
+#[test]
+fn a_mutated_group_with_a_valid_checksum_is_skipped_or_replayed() {
+    let (number, salt) = (3, 0x0123_4567_89ab_cdef);
+    let mut group = Group::default();
+    group.record(Space::Records, b"key", &[7; 30]);
+    group.record(Space::Hints, b"hint", &[8; 30]);
+    group.fact("colour", b"blue");
+    let length = group.bytes();
+    fuzz(&group.seal(salt, number, 0)[..length], |mut group| {
+        group.resize(BLOCK, 0);
+        let (head, rest) = group.split_at_mut(GROUP_HEAD_BYTES);
+        let (index, length) = ((&head[12..]).get_u32(), (&head[16..]).get_u32());
+        if let Some(body) = rest.get(..length as usize) {
+            head[20..].copy_from_slice(&group_checksum(salt, number, index, body).to_be_bytes());
+        }
+        let bytes = Bytes::from([segment_head(number, UNKNOWN, salt), group].concat());
+        let mut replayed = Replayed::default();
+        let segment = Segment { number, bytes: bytes.clone() };
+        segment.replay((true, 0), &mut replayed, &mut |(_, offset), entry| {
+            let (Entry::Record { value, .. } | Entry::Fact { value, .. }) = entry;
+            assert!(bytes[offset as usize..].starts_with(&value));
+        });
+        replayed.groups == 1
+    });
 }
