@@ -2,7 +2,7 @@
 //!
 //! Built-in defaults < file (TOML) < environment (`KVD_…`) < flags.
 
-pub mod memory;
+mod memory;
 pub mod shown;
 
 use clap::{Args, Parser, Subcommand};
@@ -13,6 +13,7 @@ use kvd_maintenance::repair::scrub::Pace;
 use kvd_net::listener::Limits;
 use kvd_net::listener::browser::{AllowedHosts, AllowedOrigins};
 use kvd_net::tls::TlsFiles;
+use kvd_runtime::platform;
 use kvd_runtime::stderr::LogFormat;
 use serde::Deserialize;
 use serde::de::{self, Deserializer};
@@ -372,7 +373,7 @@ impl Config {
     /// Puts flags (and environment) over the file over the defaults.
     pub fn resolve(flags: Flags) -> Result<Self, ConfigError> {
         let file = flags.config.as_deref().map(read_file).transpose()?.unwrap_or_default();
-        let file = file.within(memory::limit_bytes());
+        let file = file.within(platform::memory_limit_bytes());
         let listen = flags.listen.or(file.listen).map_or(default_listen(), |listen| listen.0);
         let advertise = flags.advertise.or(file.advertise).map(|advertise| advertise.0);
         if advertise.is_none() && listen.ip().is_unspecified() {

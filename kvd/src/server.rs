@@ -1,7 +1,7 @@
 //! All wiring: start, serve, drain, stop.
 
 use crate::api::{AdminService, Daemon, HttpLayer, KvService, ReplicaService, Serves};
-use crate::config::{Config, memory};
+use crate::config::Config;
 use crate::health::Health;
 use anyhow::{Context, anyhow};
 use kvd_cluster::link::{self, inbound};
@@ -32,7 +32,7 @@ use kvd_net::spans;
 use kvd_net::tls::Tls;
 use kvd_runtime::blocking;
 use kvd_runtime::threads::ClientThreads;
-use kvd_runtime::{panics, stderr, systemd};
+use kvd_runtime::{panics, platform, stderr, systemd};
 use kvd_storage::disk::RealDisk;
 use kvd_storage::identity::{Directory, STORE_DIR};
 use kvd_storage::wal::SEGMENT_BYTES;
@@ -141,6 +141,7 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
         %incarnation,
         start,
         protocol_level = supported.0,
+        platform = platform::NAME,
         data_dir = %config.data_dir.display(),
         "kvd {} listens", env!("CARGO_PKG_VERSION"),
     );
@@ -193,7 +194,7 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
     let serving =
         [tokio::spawn(serve(entrants.nodes)), for_clients.handle().spawn(serve(entrants.clients))];
 
-    systemd::tell("READY=1");
+    systemd::notify_ready();
 
     let outcome = tokio::select! {
         why = told_to_stop(signals, config.stop_with_stdin) => {
@@ -206,7 +207,7 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
             Err(anyhow!("storage stopped: {why}"))
         }
     };
-    systemd::tell("STOPPING=1");
+    systemd::notify_stopping();
     // A store that has stopped tells why itself.
     if outcome.is_ok() {
         node.intake.stop();
@@ -322,7 +323,7 @@ async fn tell_of_log(node: Arc<Node>) {
 
 /// Where memory is limited, whoever takes more of it is killed.
 fn tell_whether_it_fits(config: &Config) {
-    let (needed, limit) = (config.memory_bytes(), memory::limit_bytes());
+    let (needed, limit) = (config.memory_bytes(), platform::memory_limit_bytes());
     if let Some(limit) = limit.filter(|limit| *limit < needed) {
         tracing::warn!(
             "this node may come to use {} MiB of memory, and is allowed {}: lower --cache-mib, --write-buffer-mib \

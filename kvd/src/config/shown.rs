@@ -1,11 +1,12 @@
 //! `kvd config`: what a node would start with, and where each setting comes from.
 
-use super::{Cli, Config, ConfigCommand, File, Flags, memory};
+use super::{Cli, Config, ConfigCommand, File, Flags};
 use anyhow::Context;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command};
 use kvd_net::access::Access;
 use kvd_net::tls::Tls;
+use kvd_runtime::platform;
 use std::fmt::Write;
 use std::path::Path;
 
@@ -41,7 +42,7 @@ fn shown(matches: &ArgMatches, file: Option<&Path>) -> String {
     let mut text = String::new();
     let there = file.and_then(|path| std::fs::read_to_string(path).ok());
     let there: toml::Table = there.and_then(|text| text.parse().ok()).unwrap_or_default();
-    let less = File::default().within(memory::limit_bytes());
+    let less = File::default().within(platform::memory_limit_bytes());
     let less = |key: &str| match key {
         "cache_mib" => less.cache_mib,
         "client_mib" => less.client_mib,

@@ -4,12 +4,14 @@ use clap::CommandFactory;
 use kvd::config::Cli;
 use proto::client::Client;
 use proto::v1::{ClusterView, GetClusterRequest};
-use rustix::fs::{CWD, FileType, Mode, OFlags, fcntl_getfl, fcntl_setfl, mknodat};
+use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 use rustix::process::{Pid, Signal, kill_process};
+use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
 use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
@@ -56,21 +58,35 @@ fn a_configuration_is_looked_at_without_starting_a_node() {
 fn systemd_is_told_when_a_node_is_ready_and_when_it_stops() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("notify");
-    let systemd = std::os::unix::net::UnixDatagram::bind(&path).unwrap();
+    expect_notifications(&UnixDatagram::bind(&path).unwrap(), path.as_os_str());
+}
+
+#[test]
+#[cfg(all(target_os = "linux", not(feature = "portable")))]
+fn systemd_is_notified_through_an_abstract_socket() {
+    use std::os::linux::net::SocketAddrExt;
+    let name = format!("kvd-test-{:016x}", kvd_runtime::clock::random_u64());
+    let address = std::os::unix::net::SocketAddr::from_abstract_name(&name).unwrap();
+    expect_notifications(&UnixDatagram::bind_addr(&address).unwrap(), format!("@{name}").as_ref());
+}
+
+/// Starts and stops a node whose `NOTIFY_SOCKET` is `name`.
+fn expect_notifications(systemd: &UnixDatagram, name: &OsStr) {
+    let dir = tempfile::tempdir().unwrap();
     systemd.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
     let (_port, address) = free_port();
     let data = dir.path().join("data");
     let mut node = kvd(&["--listen", &address, "--data-dir", data.to_str().unwrap()]);
-    let mut node = node.env("NOTIFY_SOCKET", &path).stderr(Stdio::null()).spawn().unwrap();
+    let mut node = node.env("NOTIFY_SOCKET", name).stderr(Stdio::null()).spawn().unwrap();
     let told = || {
         let mut told = [0; 64];
         let length = systemd.recv(&mut told).unwrap();
         String::from_utf8_lossy(&told[..length]).into_owned()
     };
-    assert_eq!(told(), "READY=1");
+    assert_eq!(told(), "READY=1\n");
     assert!(std::net::TcpStream::connect(&address).is_ok());
     kill_process(Pid::from_child(&node), Signal::TERM).unwrap();
-    assert_eq!(told(), "STOPPING=1");
+    assert_eq!(told(), "STOPPING=1\n");
     assert!(node.wait().unwrap().success());
 }
 
@@ -233,6 +249,11 @@ fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     }
 }
 
+/// Creates a named pipe. rustix has no call for this on macOS.
+fn mkfifo(path: &Path) {
+    assert!(Command::new("mkfifo").arg(path).status().unwrap().success());
+}
+
 /// A pipe by a name, and who reads it without waiting.
 fn reader_of(path: &Path) -> File {
     let flags = OFlags::NONBLOCK.bits() as i32;
@@ -270,6 +291,18 @@ fn a_node_handles_signals_as_soon_as_it_announces_itself() {
 }
 
 #[test]
+fn a_node_logs_the_platform_implementation_that_it_was_built_with() {
+    let is_linux = cfg!(all(target_os = "linux", not(feature = "portable")));
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let mut node = Running::node(log.reopen().unwrap());
+    let name = if is_linux { "linux" } else { "portable" };
+    hears(&mut log.reopen().unwrap(), &format!("platform=\"{name}\""));
+    node.view("the node to serve", |_| true);
+    assert_eq!(node.stop(Signal::TERM), Some(0));
+}
+
+#[test]
+#[cfg(target_os = "linux")] // for /dev/full
 fn a_node_lives_whatever_becomes_of_its_log() {
     let full = File::options().write(true).open("/dev/full").unwrap();
     let mut node = Running::node(full);
@@ -280,7 +313,7 @@ fn a_node_lives_whatever_becomes_of_its_log() {
 
     let dir = tempfile::tempdir().unwrap();
     let pipe = dir.path().join("log");
-    mknodat(CWD, &pipe, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0).unwrap();
+    mkfifo(&pipe);
     let mut reader = reader_of(&pipe);
     let mut node = Running::node(full_pipe(&pipe));
     node.view("a node with a log that nobody reads", |_| true);
@@ -301,7 +334,7 @@ fn a_node_lives_whatever_becomes_of_its_log() {
 fn a_dev_cluster_stops_on_ctrl_c_though_nobody_reads_what_it_says() {
     let dir = tempfile::tempdir().unwrap();
     let pipe = dir.path().join("log");
-    mknodat(CWD, &pipe, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0).unwrap();
+    mkfifo(&pipe);
     let _reader = reader_of(&pipe);
     let mut dev = Running::start(full_pipe(&pipe), |data, address| {
         let port = address.rsplit_once(':').unwrap().1;

@@ -11,6 +11,7 @@
 //! | [`blocking`] | Blocking work |
 //! | [`preemption`] | Batch scheduling under load |
 //! | [`permissions`] | Owner-only file modes |
+//! | [`platform`] | Linux-only system calls and their portable fallbacks |
 //! | [`systemd`] | Readiness notification |
 
 pub mod blocking;
@@ -19,6 +20,7 @@ pub mod logging;
 pub mod metrics;
 pub mod panics;
 pub mod permissions;
+pub mod platform;
 pub mod preemption;
 pub mod stderr;
 pub mod systemd;

@@ -1,24 +1,31 @@
-//! What systemd is told where it started this process and wants to know (`Type=notify`): that the node is ready,
-//! and that it is about to end. The protocol is that of sd_notify(3).
+//! Readiness notification for a systemd service of `Type=notify`; see sd_notify(3).
 
-use std::ffi::{OsStr, OsString};
-use std::io;
-use std::os::linux::net::SocketAddrExt;
+use crate::platform;
+use sd_notify::NotifyState;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-/// Tells it. One that does not listen is no reason to fail.
-pub fn tell(state: &str) {
-    let socket = std::env::var_os("NOTIFY_SOCKET").filter(|name| !name.is_empty());
-    if let Some(Err(error)) = socket.map(|name: OsString| send(&name, state)) {
-        tracing::warn!(%error, "systemd could not be told: {state}");
-    }
+/// Reports that the node accepts requests.
+pub fn notify_ready() {
+    notify(NotifyState::Ready);
 }
 
-fn send(name: &OsStr, state: &str) -> io::Result<()> {
-    let address = match name.as_bytes() {
-        [b'@', name @ ..] => SocketAddr::from_abstract_name(name)?,
-        _ => SocketAddr::from_pathname(name)?,
+/// Reports that the node has begun to shut down.
+pub fn notify_stopping() {
+    notify(NotifyState::Stopping);
+}
+
+/// A failure is only logged, because the node works without a service manager.
+fn notify(state: NotifyState<'_>) {
+    let socket = std::env::var_os("NOTIFY_SOCKET").unwrap_or_default();
+    let sent = match socket.as_bytes() {
+        [] => return,
+        // The protocol allows an abstract socket, which the sd-notify crate would treat as a path.
+        [b'@', name @ ..] => {
+            platform::send_to_abstract_socket(name, format!("{state}\n").as_bytes())
+        }
+        _ => sd_notify::notify(std::slice::from_ref(&state)),
     };
-    UnixDatagram::unbound()?.send_to_addr(state.as_bytes(), &address).map(drop)
+    if let Err(error) = sent {
+        tracing::warn!(%error, %state, "failed to notify systemd");
+    }
 }

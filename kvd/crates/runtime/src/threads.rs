@@ -4,7 +4,8 @@
 //! replicas came too late by the thousand for requests that had been accepted. The price is that a
 //! request crosses to the other threads and back where it asks a replica.
 
-use rustix::process::{getpriority_process, setpriority_process};
+use crate::platform;
+use rustix::process::getpriority_process;
 use std::cell::Cell;
 use std::io;
 use std::num::NonZero;
@@ -44,8 +45,7 @@ impl ClientThreads {
         threads.enable_all().worker_threads(workers()).thread_name("kvd-clients").on_thread_start(
             move || {
                 IS_FOR_CLIENTS.set(true);
-                // Where it is refused, threads alone keep the two apart.
-                let _ = setpriority_process(Some(rustix::thread::gettid()), niceness);
+                platform::set_thread_niceness(niceness);
             },
         );
         threads.on_thread_unpark(crate::preemption::follow);

@@ -2,6 +2,7 @@
 //! tests a simulated one that loses power, tears writes and lies about syncs.
 
 use kvd_runtime::permissions::{create_private_dir, private_file, restrict};
+use kvd_runtime::platform;
 use std::fmt;
 use std::fs::{self, File};
 use std::io;
@@ -149,10 +150,7 @@ impl Disk for RealDisk {
     fn open(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
         let path = self.path.join(name);
         let file = private_file().read(true).write(true).create(true).truncate(false).open(path)?;
-        // Nothing is read ahead. What is, the page cache keeps in pieces of up to 2 MiB (large folios, which ext4 has
-        // since Linux 6.16), and whoever later writes 4 KiB there has the whole piece written again.
-        #[cfg(target_os = "linux")]
-        let _ = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::Random); // or it costs more
+        platform::disable_readahead(&file);
         Ok(Box::new(RealFile(file)))
     }
 
@@ -204,35 +202,6 @@ fn waiting<T>(work: impl FnOnce() -> T) -> T {
 #[derive(Debug)]
 struct RealFile(File);
 
-/// Zeros that may go to a disk past the page cache: they lie as disks want it.
-#[repr(align(4096))]
-struct Zeros([u8; 256 * 1024]);
-static ZEROS: Zeros = Zeros([0; 256 * 1024]);
-
-impl RealFile {
-    /// Fills `out` if that takes no wait for the disk; says whether it did.
-    #[cfg(target_os = "linux")]
-    fn read_cached(&self, offset: u64, out: &mut [u8]) -> bool {
-        use rustix::io::{ReadWriteFlags, preadv2};
-        let (length, out) = (out.len(), &mut [io::IoSliceMut::new(out)]);
-        preadv2(&self.0, out, offset, ReadWriteFlags::NOWAIT) == Ok(length)
-    }
-
-    /// Writes zeros past the page cache.
-    #[cfg(target_os = "linux")]
-    fn fill_directly(&self, len: u64) -> io::Result<()> {
-        use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
-        let usual = fcntl_getfl(&self.0)?;
-        fcntl_setfl(&self.0, usual | OFlags::DIRECT)?;
-        let filled = (0..len).step_by(ZEROS.0.len()).try_for_each(|at| {
-            let piece = ZEROS.0.len().min((len - at) as usize);
-            self.0.write_all_at(&ZEROS.0[..piece], at)
-        });
-        fcntl_setfl(&self.0, usual)?;
-        filled
-    }
-}
-
 impl DiskFile for RealFile {
     fn len(&self) -> io::Result<u64> {
         Ok(self.0.metadata()?.len())
@@ -240,20 +209,16 @@ impl DiskFile for RealFile {
 
     fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         // Most is in the system's memory, and there at once.
-        #[cfg(target_os = "linux")]
-        if self.read_cached(offset, out) {
+        if platform::read_cached(&self.0, offset, out) {
             return Ok(());
         }
         waiting(|| self.0.read_exact_at(out, offset))
     }
 
-    #[cfg(target_os = "linux")]
     fn read_or_prefetch(&self, offset: u64, out: &mut [u8]) -> bool {
-        let is_read = self.read_cached(offset, out);
-        if !is_read && let Some(length) = std::num::NonZero::new(out.len() as u64) {
-            // Or it is fetched when it is read.
-            let _ =
-                rustix::fs::fadvise(&self.0, offset, Some(length), rustix::fs::Advice::WillNeed);
+        let is_read = platform::read_cached(&self.0, offset, out);
+        if !is_read {
+            platform::prefetch(&self.0, offset, out.len() as u64);
         }
         is_read
     }
@@ -270,34 +235,28 @@ impl DiskFile for RealFile {
         self.0.sync_data()
     }
 
-    #[cfg(target_os = "linux")]
     fn forget_cached(&self) -> io::Result<()> {
-        Ok(rustix::fs::fadvise(&self.0, 0, None, rustix::fs::Advice::DontNeed)?)
+        platform::evict_cached(&self.0)
     }
 
     fn fill(&self, len: u64) -> io::Result<()> {
-        // A tenth of the processor time. Some file systems do not have it.
-        #[cfg(target_os = "linux")]
-        match self.fill_directly(len) {
-            Err(error) if !is_full(&error) => {}
-            filled => return filled.and_then(|()| self.sync()),
+        // Direct I/O needs a tenth of the CPU time, but is not available everywhere.
+        match platform::write_zeros_direct(&self.0, len) {
+            Err(error) if !is_full(&error) => fill_by_pages(self, len),
+            filled => filled.and_then(|()| self.sync()),
         }
-        fill_by_pages(self, len)
     }
 
     fn allocate(&self, len: u64) -> io::Result<()> {
         self.0.set_len(0)?;
-        match rustix::fs::fallocate(&self.0, rustix::fs::FallocateFlags::empty(), 0, len) {
-            Err(rustix::io::Errno::OPNOTSUPP) => write_zeros(self, len),
-            outcome => Ok(outcome?),
-        }
+        if platform::allocate(&self.0, 0, len)? { Ok(()) } else { write_zeros(self, len) }
     }
 
     fn can_grow(&self, more: u64) -> io::Result<bool> {
         let len = self.len()?;
-        let tried = rustix::fs::fallocate(&self.0, rustix::fs::FallocateFlags::empty(), len, more);
-        self.0.set_len(len)?; // what it was given in part, too
-        Ok(!tried.is_err_and(|error| is_full(&error.into())))
+        let tried = platform::allocate(&self.0, len, more);
+        self.0.set_len(len)?; // a failed allocation may also have extended the file
+        Ok(!tried.is_err_and(|error| is_full(&error)))
     }
 }
 
@@ -358,7 +317,7 @@ mod tests {
     fn a_new_file_is_filled_and_little_is_written_there_later() {
         let dir = tempfile::tempdir().unwrap();
         let disk = RealDisk::new(dir.path()).unwrap();
-        for len in [PAGE.len(), ZEROS.0.len() * 3 + 2 * PAGE.len()] {
+        for len in [PAGE.len(), 194 * PAGE.len()] {
             let file = disk.open("file").unwrap();
             file.fill(len as u64).unwrap();
             assert_eq!(file.len().unwrap(), len as u64);

@@ -6,7 +6,7 @@ use kvd_core::id::Uid;
 use kvd_maintenance::admin::view::cluster_view;
 use kvd_net::stats::requests::{Kind, Tally};
 use kvd_runtime::metrics::Latencies;
-use kvd_runtime::{clock, panics};
+use kvd_runtime::{clock, panics, platform};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeLabelSet, NoLabelSet};
@@ -208,20 +208,12 @@ fn process(page: &mut Page<'_>) -> Written {
     let runtime = tokio::runtime::Handle::current().metrics();
     let tasks = runtime.num_alive_tasks() as f64;
     page.gauge("kvd_runtime_tasks", "Tasks of the threads that answer this", tasks)?;
-    // Where the system tells.
-    let Ok(stat) = std::fs::read_to_string("/proc/self/stat") else { return Ok(()) };
-    let fields: Vec<f64> = stat
-        .rsplit(") ")
-        .next()
-        .map(|rest| rest.split(' ').map(|field| field.parse().unwrap_or(0.0)).collect())
-        .unwrap_or_default();
-    let field = |number: usize| fields.get(number - 3).copied().unwrap_or(0.0); // as in proc(5)
-    let ticks = rustix::param::clock_ticks_per_second() as f64;
-    page.counter("process_cpu_seconds", "Processor time used", (field(14) + field(15)) / ticks)?;
-    let resident = field(24) * rustix::param::page_size() as f64;
-    page.gauge("process_resident_memory_bytes", "Memory in use", resident)?;
-    if let Ok(files) = std::fs::read_dir("/proc/self/fd") {
-        page.gauge("process_open_fds", "Open files and connections", files.count() as f64)?;
+    page.counter("process_cpu_seconds", "Processor time used", platform::cpu_time().as_secs_f64())?;
+    if let Some(bytes) = platform::resident_bytes() {
+        page.gauge("process_resident_memory_bytes", "Memory in use", bytes as f64)?;
+    }
+    if let Some(files) = platform::open_files() {
+        page.gauge("process_open_fds", "Open files and connections", files as f64)?;
     }
     let most = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
     page.gauge("process_max_fds", "As many as there may be", most.unwrap_or(u64::MAX) as f64)

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use kvd_cluster::node::Cluster;
 use kvd_core::id::KeyspaceId;
 use kvd_core::key;
-use kvd_runtime::clock;
+use kvd_runtime::{clock, platform};
 use proto::v1::{self, HotGroup};
 use std::cell::Cell;
 use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
@@ -42,7 +42,11 @@ type Group = (KeyspaceId, Bytes);
 /// A process is one node.
 static HOT: LazyLock<Mutex<Hot>> = LazyLock::new(|| {
     let (counts, now) = (Heavy::new(GROUPS_MAX), clock::now());
-    Mutex::new(Hot { counts, faded: now, busy: Busy { at: now, used: used(), ratio: 0.0 } })
+    Mutex::new(Hot {
+        counts,
+        faded: now,
+        busy: Busy { at: now, used: platform::busy_time(), ratio: 0.0 },
+    })
 });
 
 struct Hot {
@@ -96,7 +100,7 @@ impl Busy {
         if since < LOOK_EVERY {
             return;
         }
-        let (took, since) = (used(), since.as_secs_f64());
+        let (took, since) = (platform::busy_time(), since.as_secs_f64());
         let before = std::mem::replace(&mut self.used, took);
         self.at = now;
         if let (Some(took), Some(before)) = (took, before) {
@@ -106,19 +110,6 @@ impl Busy {
             self.ratio = self.ratio * old + ratio.min(1.0) * (1.0 - old);
         }
     }
-}
-
-/// How long the threads of this process have run or waited for a processor, where the system tells. Others on
-/// the machine may take the processors: a node that waits for them is as busy.
-fn used() -> Option<Duration> {
-    let threads = std::fs::read_dir("/proc/self/task").ok()?.flatten();
-    let of_thread = |thread: std::fs::DirEntry| {
-        // One that has just ended has no file any more.
-        let stat = std::fs::read_to_string(thread.path().join("schedstat")).ok()?;
-        let mut fields = stat.split_whitespace().map(str::parse::<u64>);
-        Some(fields.next()?.ok()? + fields.next()?.ok()?)
-    };
-    Some(Duration::from_nanos(threads.filter_map(of_thread).sum()))
 }
 
 /// What the others are told of it.

@@ -12,7 +12,7 @@ use crate::memtable::Memtable;
 use crate::reserve;
 use crate::shards::{MERGED_AT_ONCE, SHARDS};
 use crate::wal::Spares;
-use kvd_runtime::clock;
+use kvd_runtime::{clock, platform};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::SyncSender;
@@ -36,9 +36,7 @@ const CHECKPOINT_NICENESS: i32 = 10;
 /// It has `collect` look for room to be given back: after each, since only a checkpoint leaves gaps, and again
 /// and again while the disk is full, or all there is was asked for.
 pub(super) fn run(store: &Weak<Inner>, spares: &Spares, collect: &SyncSender<()>) {
-    // On Linux this is of the calling thread alone: requests go before checkpoints. Where it is
-    // refused, checkpoints only take more of the machine.
-    let _ = rustix::process::setpriority_process(None, CHECKPOINT_NICENESS);
+    platform::set_thread_niceness(CHECKPOINT_NICENESS); // requests take priority
     let mut last = clock::now();
     let (mut compactor, mut merging, mut merged) = (None, RunMerger::default(), 0);
     let mut merged_in = Duration::ZERO;

@@ -1,0 +1,33 @@
+//! Operating system interfaces that go beyond POSIX.
+//!
+//! `linux` and `portable` implement the same functions. Every system other than Linux uses
+//! `portable`, and the Cargo feature `portable` selects it on Linux so that it can be tested there.
+//!
+//! Syncing needs no wrapper. On Apple systems `fsync` leaves data in the drive's write cache, but
+//! `File::sync_all` and `File::sync_data` issue `F_FULLFSYNC` there. Do not call `fsync` directly.
+
+#[cfg(all(target_os = "linux", any(test, not(feature = "portable"))))]
+mod linux;
+#[cfg(any(test, feature = "portable", not(target_os = "linux")))]
+mod portable;
+#[cfg(test)]
+mod tests;
+
+#[cfg(all(target_os = "linux", not(feature = "portable")))]
+use linux as selected;
+#[cfg(any(feature = "portable", not(target_os = "linux")))]
+use portable as selected;
+
+pub use selected::{
+    NAME, allocate, busy_time, disable_readahead, evict_cached, memory_limit_bytes, open_files,
+    prefetch, read_cached, resident_bytes, send_to_abstract_socket, set_batch_scheduling,
+    set_thread_niceness, write_zeros_direct,
+};
+
+use rustix::time::{ClockId, clock_gettime};
+use std::time::Duration;
+
+/// The user and system CPU time that this process has used.
+pub fn cpu_time() -> Duration {
+    Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap_or_default()
+}
