@@ -3,7 +3,9 @@
 
 use clap::builder::Resettable;
 use clap::{ArgMatches, Parser};
+use rustix::time::{ClockId, clock_gettime};
 use std::ffi::OsStr;
+use std::time::Duration;
 
 /// Looks variables up by `env`, past those that are empty.
 pub fn filled(env: impl Fn(&str) -> Option<String>) -> impl Fn(&str) -> Option<String> {
@@ -23,6 +25,17 @@ pub fn matches<T: Parser>() -> ArgMatches {
         false => arg,
     });
     command.get_matches()
+}
+
+/// The name of this machine, if it has one.
+pub fn hostname() -> Option<String> {
+    let name = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    Some(name).filter(|name| !name.is_empty())
+}
+
+/// The user and system CPU time that this process has used.
+pub fn cpu_time() -> Option<Duration> {
+    clock_gettime(ClockId::ProcessCPUTime).try_into().ok()
 }
 
 #[cfg(test)]

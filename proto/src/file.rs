@@ -10,6 +10,7 @@ use std::path::Path;
 use tempfile::NamedTempFile;
 
 /// The only attribute that a new file gets by itself.
+#[cfg(any(target_os = "linux", target_vendor = "apple"))]
 const LABEL: &[u8] = b"security.selinux";
 
 /// Makes `bytes` all that the file holds. A new one gets `mode`, less the umask.
@@ -70,8 +71,8 @@ fn overwrite(file: &mut File, bytes: &[u8]) -> io::Result<()> {
     let (before, after) = (file.metadata()?.len(), bytes.len() as u64);
     if after > 0 {
         match fallocate(&*file, FallocateFlags::empty(), 0, after) {
-            // Some file systems cannot do it.
-            Ok(()) | Err(Errno::NOTSUP | Errno::NOSYS) => {}
+            // Some file systems cannot do it. ZFS on FreeBSD reports that as EINVAL.
+            Ok(()) | Err(Errno::NOTSUP | Errno::NOSYS | Errno::INVAL) => {}
             Err(error) => {
                 file.set_len(before)?;
                 return Err(error.into());
@@ -110,6 +111,7 @@ fn successor(path: &Path, found: &Metadata) -> Option<NamedTempFile> {
 }
 
 /// Whether there is more to the file than mode and owner: an access list, for one.
+#[cfg(any(target_os = "linux", target_vendor = "apple"))]
 fn has_attributes(path: &Path) -> bool {
     let mut names = [0; 1024];
     match rustix::fs::llistxattr(path, &mut names[..]) {
@@ -119,6 +121,12 @@ fn has_attributes(path: &Path) -> bool {
         }
         Err(error) => error != Errno::NOTSUP,
     }
+}
+
+/// Attributes cannot be listed on this system, so assume that a replacement would lose some.
+#[cfg(not(any(target_os = "linux", target_vendor = "apple")))]
+fn has_attributes(_path: &Path) -> bool {
+    true
 }
 
 fn beside(path: &Path, permissions: Permissions) -> io::Result<NamedTempFile> {
@@ -197,8 +205,7 @@ mod tests {
     fn a_pipe_is_written_into() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("pipe");
-        let fifo = rustix::fs::FileType::Fifo;
-        rustix::fs::mknodat(rustix::fs::CWD, &path, fifo, 0o600.into(), 0).unwrap();
+        assert!(Command::new("mkfifo").arg(&path).status().unwrap().success());
         let reader = std::thread::spawn({
             let path = path.clone();
             move || fs::read(path)

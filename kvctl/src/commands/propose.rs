@@ -250,8 +250,7 @@ fn a_name() -> Result<String, Failure> {
 fn who() -> String {
     let env = filled(|name| std::env::var(name).ok());
     let user = env("USER").or_else(|| env("LOGNAME")).unwrap_or_else(|| "unknown".to_owned());
-    let host = std::fs::read_to_string("/proc/sys/kernel/hostname").ok();
-    let host = host.map(|host| host.trim().to_owned()).or_else(|| env("HOSTNAME"));
+    let host = proto::env::hostname().or_else(|| env("HOSTNAME"));
     let mut who = format!("{user}@{}", host.unwrap_or_else(|| "unknown".to_owned()));
     while who.len() > BY_BYTES_MAX {
         who.pop();

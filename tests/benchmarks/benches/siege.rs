@@ -13,7 +13,6 @@ pub mod measure;
 
 use measure::{cpu_us, cpu_us_of_all, keep_apart, number_from_env};
 use rustix::process::setpriority_process;
-use rustix::thread::gettid;
 use std::time::Duration;
 use tests::load::{Load, Options, Summary};
 use tests::process::{Cluster, own_address};
@@ -52,8 +51,8 @@ fn main() {
         let load = Load::start(&cluster.nodes, options);
         let siege = (!attacks.is_empty()).then(|| {
             let begin = || {
-                // A thread inherits it from the one that starts it.
-                setpriority_process(Some(gettid()), LEAST_PRIORITY).unwrap();
+                // On Linux this applies to the calling thread, and to the threads that it starts.
+                setpriority_process(None, LEAST_PRIORITY).unwrap();
                 Siege::begin(attacks, addresses.clone(), recorded.clone(), large.clone(), 7)
             };
             std::thread::scope(|scope| scope.spawn(begin).join().unwrap())

@@ -56,12 +56,9 @@ fn seconds(metrics: &str) -> Option<f64> {
     metrics.lines().find_map(|line| line.strip_prefix(METRIC))?.trim().parse().ok()
 }
 
-/// Hundredths of a second, where the system tells: user and system time, as in proc(5).
+/// The CPU time of this process in seconds.
 fn of_this_process() -> Option<f64> {
-    let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
-    let fields: Vec<&str> = stat.rsplit(") ").next()?.split(' ').collect();
-    let ticks = |number: usize| fields.get(number - 3)?.parse::<f64>().ok();
-    Some((ticks(14)? + ticks(15)?) / 100.0)
+    proto::env::cpu_time().map(|time| time.as_secs_f64())
 }
 
 #[cfg(test)]
