@@ -1,8 +1,8 @@
 //! Samples of every version of every format that outlives a process or leaves it: today's code
 //! reads each to what it was made from, and writes the same bytes. A sample is never changed; a
 //! change that breaks one needs a new version, with a sample of its own. Two formats are private to
-//! their files, whose own tests hold their samples to the same: `kvd/src/storage/wal.rs` and
-//! `kvd/src/storage/identity.rs`.
+//! their files, whose own tests hold their samples to the same: `wal/tests.rs` and `identity.rs` in
+//! the storage crate.
 
 use bytes::Bytes;
 use kvd_coordinator::value;
