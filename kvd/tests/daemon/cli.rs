@@ -16,6 +16,7 @@ use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
+use tokio::net::TcpSocket;
 
 fn kvd(args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_kvd"));
@@ -90,11 +91,14 @@ fn expect_notifications(systemd: &UnixDatagram, name: &OsStr) {
     assert!(node.wait().unwrap().success());
 }
 
-/// A port nobody listens on. Held until the test ends, on another address of loopback.
-fn free_port() -> (TcpListener, String) {
-    let held = TcpListener::bind("127.0.0.2:0").unwrap();
-    let port = held.local_addr().unwrap().port();
-    (held, format!("127.0.0.1:{port}"))
+/// Reserves a loopback port and returns its address. The socket does not listen, so a node can bind
+/// the same address, but the kernel gives the port to no other socket while this one exists.
+fn free_port() -> (TcpSocket, String) {
+    let held = TcpSocket::new_v4().unwrap();
+    held.set_reuseaddr(true).unwrap();
+    held.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let address = held.local_addr().unwrap().to_string();
+    (held, address)
 }
 
 #[test]
@@ -180,7 +184,7 @@ struct Running {
     child: Child,
     address: String,
     runtime: tokio::runtime::Runtime,
-    _held: (TcpListener, TempDir),
+    _held: (TcpSocket, TempDir),
 }
 
 impl Running {
