@@ -17,7 +17,6 @@
 
 pub mod build;
 pub mod client;
-pub mod context;
 pub mod dial;
 pub mod env;
 pub mod error;
@@ -28,7 +27,7 @@ pub mod profile;
 pub mod shell;
 pub mod tls;
 
-pub use proto_base::{KEY_BYTES_MAX, MESSAGE_BYTES_MAX, VALUE_BYTES_MAX, token, ttl};
+pub use proto_base::{KEY_BYTES_MAX, MESSAGE_BYTES_MAX, VALUE_BYTES_MAX, context, token, ttl};
 
 /// Messages, clients and servers of package `kvd.v1`.
 pub mod v1 {

@@ -3,6 +3,7 @@
 //! They are a separate crate so that the daemon's core and storage engine compile without tonic.
 
 pub mod buckets;
+pub mod context;
 pub mod token;
 pub mod ttl;
 
