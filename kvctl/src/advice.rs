@@ -1,7 +1,7 @@
 //! Commands that users are told to type. They lead where this command went: what said so by flags is
 //! said again.
 
-use crate::cli::{Cli, Global};
+use crate::args::{Cli, Global};
 use clap::Parser;
 use proto::shell::quoted;
 use std::path::Path;

@@ -1,10 +1,10 @@
 //! Settings: flag, else environment, else profile, else file, else built in.
 
 use crate::advice;
-use crate::cli::Global;
+use crate::args::Global;
+use crate::args::format::{Color, Format};
 use crate::error::{Failure, Shape};
 use crate::exit::Exit;
-use crate::format::{Color, Format};
 use crate::time::parse_duration;
 use clap::ValueEnum;
 use proto::env::filled;

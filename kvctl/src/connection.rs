@@ -4,12 +4,12 @@
 use crate::config::Settings;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::natural;
 use crate::seeds::Seeds;
 use crate::time::now_ms;
 use crate::value::hex;
 use proto::client::{Client, Unreachable};
 use proto::dial::{Dial, DialError};
+use proto::natural;
 use proto::shell;
 use proto::v1::{ClusterView, ErrorCode, ErrorDetail, GetClusterRequest, Outcome};
 use std::future::Future;

@@ -1,4 +1,4 @@
-//! Requests over HTTP/1.1 by a connection that stays open, as those of an application's pool.
+//! An HTTP/1.1 client that keeps one connection open.
 
 use crate::config::Settings;
 use bytes::Bytes;
@@ -22,36 +22,36 @@ type Why = String;
 
 /// How to connect over HTTP/1.1.
 #[derive(Clone)]
-pub(super) struct Dial {
+pub(crate) struct Dial {
     tls: Option<Arc<ClientConfig>>,
     timeout: Duration,
 }
 
 /// A connection to one node.
-pub(super) struct Connection {
+pub(crate) struct Connection {
     sender: SendRequest<Full<Bytes>>,
     address: String,
 }
 
 /// An answer, all of it.
-pub(super) struct Answer {
+pub(crate) struct Answer {
     pub status: StatusCode,
     pub headers: HeaderMap,
     pub body: Bytes,
 }
 
 impl Dial {
-    pub(super) fn new(settings: &Settings) -> Result<Self, Why> {
+    pub(crate) fn new(settings: &Settings) -> Result<Self, Why> {
         let tls = settings.tls.as_ref().map(|_| secured(&settings.tls_files)).transpose()?;
         Ok(Self { tls, timeout: settings.connect_timeout })
     }
 
     /// Longest wait for a connection, and for what is no request of the run.
-    pub(super) fn timeout(&self) -> Duration {
+    pub(crate) fn timeout(&self) -> Duration {
         self.timeout
     }
 
-    pub(super) async fn connect(&self, address: &str) -> Result<Connection, Why> {
+    pub(crate) async fn connect(&self, address: &str) -> Result<Connection, Why> {
         let connected = tokio::time::timeout(self.timeout, self.begin(address)).await;
         connected.unwrap_or_else(|_| {
             Err(format!("did not answer within {} ms", self.timeout.as_millis()))
@@ -71,7 +71,7 @@ impl Dial {
 }
 
 impl Connection {
-    pub(super) async fn ask(
+    pub(crate) async fn ask(
         &mut self,
         method: Method,
         path: &str,

@@ -1,6 +1,6 @@
 //! Keys are bytes: how they are given, shown, and turned into file names.
 
-use crate::cli::{ManyKeys, OneKey};
+use crate::args::{ManyKeys, OneKey};
 use crate::error::Failure;
 use crate::value::{from_base64, from_hex, hex};
 use bytes::Bytes;

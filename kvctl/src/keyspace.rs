@@ -1,8 +1,11 @@
-//! A keyspace's policy: what the flags say of it, and how its parts are called.
+//! Keyspace policies: construction from flags, names of settings and the JSON representation.
 
-use crate::cli::{CompressionArg, ConflictsArg, ModeArg, Policy};
+use crate::args::{CompressionArg, ConflictsArg, ModeArg, Policy};
 use crate::error::Failure;
-use proto::v1::{Compression, Conflicts, Keyspace, Mode};
+use proto::VALUE_BYTES_MAX;
+use proto::v1::{Compression, Conflicts, Keyspace, KeyspaceView, Mode};
+use schemars::JsonSchema;
+use serde::Serialize;
 
 /// The policy the flags describe: R and W are majorities of N unless they are given.
 pub(crate) fn of_policy(name: &str, policy: &Policy, n_usual: u32) -> Keyspace {
@@ -74,6 +77,76 @@ pub(crate) fn compression_name(compression: Compression) -> &'static str {
         Compression::Unspecified | Compression::Off => "off",
         Compression::Lz4 => "lz4",
         Compression::Zstd => "zstd",
+    }
+}
+
+/// A keyspace, as scripts read it. What is not known of a new one is null.
+#[derive(Debug, JsonSchema, Serialize)]
+pub(crate) struct KeyspaceJson {
+    name: String,
+    n: u32,
+    r: u32,
+    w: u32,
+    mode: &'static str,
+    value_bytes_max: String,
+    compression: &'static str,
+    conflicts: &'static str,
+    /// 0: for good.
+    ttl_ms: String,
+    /// 0: there is none.
+    ttl_max_ms: String,
+    /// The mark through which a key names its group.
+    group_by: Option<String>,
+    partitions: Option<u32>,
+    gets_fail: Option<u32>,
+    puts_fail: Option<u32>,
+    no_margin: Option<u32>,
+    /// Partitions whose replicas are too few for R or W, and that fallbacks serve.
+    by_fallbacks: Option<u32>,
+}
+
+impl KeyspaceJson {
+    /// A keyspace of the view.
+    pub(crate) fn of(view: &KeyspaceView) -> Self {
+        Self {
+            partitions: Some(view.partitions),
+            gets_fail: Some(view.gets_fail),
+            puts_fail: Some(view.puts_fail),
+            no_margin: Some(view.no_margin),
+            // A kvd that does not say how wide its margin is does not say this either.
+            by_fallbacks: view.margin.map(|_| view.by_fallbacks),
+            ..Self::of_policy(&view.keyspace.clone().unwrap_or_default())
+        }
+    }
+
+    /// One of which no more is known than what it was made with.
+    pub(crate) fn of_policy(keyspace: &Keyspace) -> Self {
+        Self {
+            name: keyspace.name.clone(),
+            n: keyspace.n,
+            r: keyspace.r,
+            w: keyspace.w,
+            mode: mode_name(keyspace.mode()),
+            value_bytes_max: limit(keyspace).to_string(),
+            compression: compression_name(keyspace.compression()),
+            conflicts: conflicts_name(keyspace.conflicts()),
+            ttl_ms: keyspace.ttl_ms.to_string(),
+            ttl_max_ms: keyspace.ttl_max_ms.to_string(),
+            group_by: Some(keyspace.group_by.clone()).filter(|mark| !mark.is_empty()),
+            partitions: None,
+            gets_fail: None,
+            puts_fail: None,
+            no_margin: None,
+            by_fallbacks: None,
+        }
+    }
+}
+
+/// The maximum value size of a keyspace, in bytes.
+pub(crate) fn limit(keyspace: &Keyspace) -> u32 {
+    match keyspace.value_bytes_max {
+        0 => VALUE_BYTES_MAX,
+        limit => limit,
     }
 }
 

@@ -1,8 +1,8 @@
 //! `kvctl`: the scriptable command line of kvd. Parses, runs one command, exits with its code.
 
 mod advice;
+mod args;
 mod change;
-mod cli;
 mod commands;
 mod config;
 mod confirm;
@@ -11,23 +11,18 @@ mod context;
 mod counter;
 mod error;
 mod exit;
-mod format;
+mod http;
 mod key;
 mod keyspace;
-mod natural;
 mod output;
-mod patience;
 mod plan_file;
+mod poller;
 mod printable;
 mod replica;
-mod rule;
-mod screen;
 mod seeds;
-mod table;
 mod text;
 mod time;
 mod topology;
-mod units;
 mod value;
 
 use crate::config::Settings;
@@ -45,7 +40,7 @@ fn main() -> ExitCode {
     if commands::completions::answer() {
         return Exit::Ok.into();
     }
-    let cli = match cli::Cli::try_parse() {
+    let cli = match args::Cli::try_parse() {
         Ok(cli) => cli,
         Err(error) => return cli_error(&error).into(),
     };
@@ -70,7 +65,7 @@ fn main() -> ExitCode {
 fn run(
     runtime: &tokio::runtime::Runtime,
     settings: Settings,
-    command: cli::Command,
+    command: args::Command,
 ) -> Result<Exit, Failure> {
     runtime.block_on(async {
         let (Ok(mut interrupt), Ok(mut terminate)) = (

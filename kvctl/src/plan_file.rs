@@ -4,8 +4,8 @@
 use crate::change::Change;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::natural;
 use crate::value::{from_hex, hex, write_file};
+use proto::natural;
 use proto::v1::{self, ClusterView};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,4 @@
-//! Asking again and again until something is so: how often, how long, and through which failures.
+//! Polling with backoff, a deadline and tolerance for transient failures.
 
 use crate::connection::Connection;
 use crate::error::Failure;
@@ -14,8 +14,8 @@ const PAUSE_LAST: Duration = Duration::from_secs(1);
 /// node.
 const FAILURES_MAX: u32 = 5;
 
-/// How long somebody still waits.
-pub(crate) struct Patience {
+/// The deadline, backoff and failure count of a polling loop.
+pub(crate) struct Poller {
     deadline: Option<Instant>,
     pause: Duration,
     failures: u32,
@@ -25,7 +25,7 @@ pub(crate) struct Patience {
     unanswered: String,
 }
 
-impl Patience {
+impl Poller {
     /// Waits as long as `limit`; without one, as long as it takes.
     pub(crate) fn new(limit: Option<Duration>) -> Self {
         let deadline = limit.and_then(|limit| Instant::now().checked_add(limit));
@@ -109,24 +109,24 @@ mod tests {
 
     #[tokio::test]
     async fn time_that_is_up_is_not_waited_for() {
-        let mut patience = Patience::new(Some(Duration::from_millis(20)));
+        let mut poller = Poller::new(Some(Duration::from_millis(20)));
         let start = Instant::now();
-        while patience.pause().await {}
+        while poller.pause().await {}
         assert!((20..2_000).contains(&start.elapsed().as_millis()));
-        assert!(Patience::new(None).pause().await);
+        assert!(Poller::new(None).pause().await);
     }
 
     #[test]
     fn a_cluster_that_may_not_be_there_yet_is_waited_for_however_often_it_is_not() {
         let failure = |exit, code| Failure::new(exit, code, "x");
         let unreachable = failure(Exit::Unreachable, "UNREACHABLE");
-        let often = |patience| Patience { failures: FAILURES_MAX, ..patience };
-        assert!(Patience::new(None).bears(&unreachable));
-        assert!(!often(Patience::new(None)).bears(&unreachable));
-        let patience = often(Patience::from_the_start(None));
-        assert!(patience.bears(&unreachable) && patience.bears(&failure(Exit::Refused, "BLANK")));
-        assert!(!patience.bears(&failure(Exit::Refused, "CLUSTER_MISMATCH")));
-        assert!(!patience.bears(&failure(Exit::NotFound, "NODE_UNKNOWN")));
+        let often = |poller| Poller { failures: FAILURES_MAX, ..poller };
+        assert!(Poller::new(None).bears(&unreachable));
+        assert!(!often(Poller::new(None)).bears(&unreachable));
+        let poller = often(Poller::from_the_start(None));
+        assert!(poller.bears(&unreachable) && poller.bears(&failure(Exit::Refused, "BLANK")));
+        assert!(!poller.bears(&failure(Exit::Refused, "CLUSTER_MISMATCH")));
+        assert!(!poller.bears(&failure(Exit::NotFound, "NODE_UNKNOWN")));
     }
 
     #[test]

@@ -1,9 +1,9 @@
 //! What a cluster is declared to be, in TOML, and how that differs from what it is.
 
-use crate::cli::{ModeArg, Policy};
+use crate::args::{ModeArg, Policy};
 use crate::error::Failure;
 use crate::keyspace::{mode_from_name, mode_name, of_policy};
-use crate::natural;
+use proto::natural;
 use proto::profile::with_port;
 use proto::v1::change::Change as Wanted;
 use proto::v1::{

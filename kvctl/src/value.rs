@@ -1,6 +1,6 @@
 //! Values are bytes: where they come from, how they are checked and described.
 
-use crate::cli::Put;
+use crate::args::Put;
 use crate::error::Failure;
 use crate::exit::Exit;
 use base64::Engine;

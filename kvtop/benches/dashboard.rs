@@ -2,16 +2,14 @@
 //!
 //! `cargo bench -p kvtop` prints both. docs/kvtop.md has figures and how they are read.
 
-#[path = "../tests/fixture/mod.rs"]
+#[path = "../tests/ui/fixture/mod.rs"]
 mod fixture;
-#[path = "../tests/fixture/server.rs"]
-mod server;
 
+use fixture::server::Fake;
 use fixture::{START, Scene, draw, followed_closely, sample};
 use kvtop::event::Event;
 use kvtop::keymap::Action;
 use kvtop::view::theme::{Background, Palette, Theme};
-use server::Fake;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};

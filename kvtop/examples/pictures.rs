@@ -1,9 +1,9 @@
 //! Draws frames of kvtop as SVG, as they are in a terminal: the pictures of the docs.
 //!
-//! `cargo run -p kvtop --example pictures -- docs/images` writes them into `docs/images`. Append
+//! `cargo run -p kvtop --features pictures --example pictures -- docs/images` writes them into `docs/images`. Append
 //! `light` for a light background.
 
-#[path = "../tests/fixture/mod.rs"]
+#[path = "../tests/ui/fixture/mod.rs"]
 mod fixture;
 
 use fixture::{Scene, draw, followed_closely};

@@ -156,9 +156,9 @@ pub enum Output {
     Json,
 }
 
-/// The way to the cluster.
+/// How to connect to the cluster.
 #[derive(Clone, Debug)]
-pub struct Way {
+pub struct ConnectOptions {
     /// Nodes to ask first.
     pub endpoints: Vec<String>,
     /// The files that secure the connection. Read for each connection anew: a dashboard stays open for
@@ -185,7 +185,7 @@ struct Guard {
     protected: bool,
 }
 
-impl Way {
+impl ConnectOptions {
     /// To these endpoints, secured by nothing.
     pub fn clear(endpoints: Vec<String>) -> Self {
         Self {
@@ -204,11 +204,14 @@ impl Args {
         proto::env::parse()
     }
 
-    /// The way to the cluster, by flags, environment and kvctl's config file.
+    /// Resolves the connection options from flags, the environment and kvctl's configuration file.
     ///
     /// # Errors
     /// In words, if the file or what it names cannot be used.
-    pub fn way(&self, variable: impl Fn(&str) -> Option<String>) -> Result<Way, String> {
+    pub fn connect_options(
+        &self,
+        variable: impl Fn(&str) -> Option<String>,
+    ) -> Result<ConnectOptions, String> {
         let variable = filled(variable);
         let mut profiles = Profiles::default();
         let mut guards = Guards::default();
@@ -240,17 +243,17 @@ impl Args {
         let protected = guard.is_some_and(|guard| guard.protected);
         let cluster_id = profile.cluster_id.or_else(|| defaults.cluster_id.clone());
         let cluster_id = cluster_id.unwrap_or_default();
-        Ok(Way { endpoints, tls, profile: name, protected, cluster_id })
+        Ok(ConnectOptions { endpoints, tls, profile: name, protected, cluster_id })
     }
 
     /// What may be done besides looking.
-    pub fn rights(&self, way: &Way) -> Rights {
+    pub fn rights(&self, options: &ConnectOptions) -> Rights {
         match (&self.replay, self.admin) {
             (Some(_), _) => Rights::None,
             (None, false) => Rights::Read,
             (None, true) => Rights::Admin {
-                cluster_id: way.cluster_id.clone(),
-                protected: way.profile.clone().filter(|_| way.protected),
+                cluster_id: options.cluster_id.clone(),
+                protected: options.profile.clone().filter(|_| options.protected),
             },
         }
     }

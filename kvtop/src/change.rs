@@ -7,7 +7,7 @@ use proto::v1::{NewMember, Plan, RemoveNode, ReplaceNode, SetKeyspace, SetNode};
 
 /// One thing to be done.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Deed {
+pub enum AdminAction {
     /// What the cluster makes a plan of first.
     Change(Wanted),
     /// Whether a node takes client requests.
@@ -18,7 +18,7 @@ pub enum Deed {
     Repair { node: String },
 }
 
-impl Deed {
+impl AdminAction {
     /// The command that does the same.
     pub fn command(&self) -> String {
         match self {
@@ -138,7 +138,7 @@ impl Form {
     ///
     /// # Errors
     /// In words, if that is not what was asked for.
-    pub fn filled(&self, text: &str) -> Result<Deed, String> {
+    pub fn filled(&self, text: &str) -> Result<AdminAction, String> {
         let mut words = text.split_whitespace();
         let (first, zone) = (words.next().unwrap_or_default(), words.next());
         let member = || {
@@ -152,7 +152,7 @@ impl Form {
                 _ => Err("expected NAME=HOST:PORT, such as n4=10.0.1.4:7400".to_owned()),
             }
         };
-        Ok(Deed::Change(match self {
+        Ok(AdminAction::Change(match self {
             Self::Add { zones } => {
                 let only = zones.first().filter(|_| zones.len() == 1);
                 let zone = zone.or(only.map(String::as_str));
@@ -186,7 +186,7 @@ pub enum Request {
     /// To do what the plan says, if that is still what would be done.
     Apply(Box<Plan>),
     /// What needs no plan.
-    Do(Deed),
+    Do(AdminAction),
 }
 
 /// What comes of it.
@@ -208,15 +208,15 @@ mod tests {
     #[test]
     fn a_form_takes_what_it_asks_for_and_names_the_command() {
         let replace = Form::Replace { node: "n 7".into(), dead: true };
-        let deed = replace.filled(" n16=10.0.1.16:7400 ").unwrap();
+        let action = replace.filled(" n16=10.0.1.16:7400 ").unwrap();
         let command = "kvctl nodes replace 'n 7' --with n16=10.0.1.16:7400 --dead";
-        assert_eq!((deed.command().as_str(), deed.whom()), (command, "n 7"));
+        assert_eq!((action.command().as_str(), action.whom()), (command, "n 7"));
         for wrong in ["", "n16", "=h:1", "n16=h", "n16=:7400", "n16=h:port"] {
             assert!(replace.filled(wrong).is_err(), "{wrong}");
         }
         let add = |zones: &[&str], text: &str| {
             let zones = zones.iter().map(|zone| (*zone).to_owned()).collect();
-            Form::Add { zones }.filled(text).map(|deed| deed.command())
+            Form::Add { zones }.filled(text).map(|action| action.command())
         };
         let command = || Ok("kvctl nodes add n4=h:1 --zone b".to_owned());
         assert_eq!(add(&["a", "b"], "n4=h:1 b"), command());

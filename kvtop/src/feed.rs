@@ -8,7 +8,7 @@ mod replay;
 
 pub use replay::{Clock, replay};
 
-use crate::args::Way;
+use crate::args::ConnectOptions;
 use crate::change::Request;
 use crate::event::{Event, Feed};
 use crate::state::{HISTORY_SPAN, Millis, Wanted};
@@ -80,16 +80,16 @@ impl Handle {
     }
 }
 
-/// Starts the network side, which first tries the endpoints of `way`.
-pub fn start(way: Way, interval: Millis) -> Handle {
+/// Starts the network side, which first tries the endpoints of `options`.
+pub fn start(options: ConnectOptions, interval: Millis) -> Handle {
     let (sender, events) = mpsc::channel(EVENTS_MAX);
     let (pace, paced) = watch::channel(interval);
     let (want, wanted) = watch::channel(Wanted::default());
     let (connected, node) = watch::channel(None);
     let answers = sender.downgrade();
     let follower = Follower {
-        given: way.endpoints,
-        tls: way.tls,
+        given: options.endpoints,
+        tls: options.tls,
         learned: Vec::new(),
         cluster: None,
         interval: paced,
@@ -298,8 +298,8 @@ async fn ask(endpoint: String, tls: &ClientFiles) -> Result<Found, (String, Stri
 
 /// Between half of `pause` and all of it: many dashboards must not knock in step.
 fn jittered(pause: Duration) -> Duration {
-    let chance = getrandom::u64().unwrap_or(0) as f64 / u64::MAX as f64;
-    pause.mul_f64(0.5 + chance / 2.0)
+    let random = getrandom::u64().unwrap_or(0) as f64 / u64::MAX as f64;
+    pause.mul_f64(0.5 + random / 2.0)
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use anyhow::{Context, Result};
 use crossterm::event::{Event as TerminalEvent, EventStream, MouseButton, MouseEventKind};
 use futures_util::StreamExt;
 use kvtop::app::{App, Effect};
-use kvtop::args::{Args, Output, Way};
+use kvtop::args::{Args, ConnectOptions, Output};
 use kvtop::event::{Event, Target};
 use kvtop::keymap::Action;
 use kvtop::record::Recorder;
@@ -50,25 +50,25 @@ fn run(args: Args) -> Result<u8> {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let theme = args.theme(|name| std::env::var(name).ok());
-    let way = match args.way(|name| std::env::var(name).ok()) {
-        Ok(way) => way,
+    let options = match args.connect_options(|name| std::env::var(name).ok()) {
+        Ok(options) => options,
         Err(why) => {
             say(&why);
             return Ok(EXIT_USAGE);
         }
     };
     let code = if args.once || !stdout().is_terminal() {
-        runtime.block_on(print(args, way, theme))
+        runtime.block_on(print(args, options, theme))
     } else {
-        runtime.block_on(dashboard(args, way, theme))
+        runtime.block_on(dashboard(args, options, theme))
     };
     // A name that takes long to resolve must not delay the end.
     runtime.shutdown_background();
     code
 }
 
-async fn print(args: Args, way: Way, theme: Theme) -> Result<u8> {
-    let (endpoints, source) = (way.endpoints.clone(), Source::open(&args, way)?);
+async fn print(args: Args, options: ConnectOptions, theme: Theme) -> Result<u8> {
+    let (endpoints, source) = (options.endpoints.clone(), Source::open(&args, options)?);
     let mut app = App::new(&endpoints, args.interval, source.now());
     app.show(args.view.screen());
     source.feed.want(app.wants());
@@ -97,17 +97,22 @@ async fn print(args: Args, way: Way, theme: Theme) -> Result<u8> {
     Ok(if well && !app.stale() { 0 } else { EXIT_NOT_OK })
 }
 
-async fn dashboard(args: Args, way: Way, theme: Theme) -> Result<u8> {
-    let mut runner = Runner::new(&way);
-    let ended = show(args, way, theme, &mut runner).await;
+async fn dashboard(args: Args, options: ConnectOptions, theme: Theme) -> Result<u8> {
+    let mut runner = Runner::new(&options);
+    let ended = show(args, options, theme, &mut runner).await;
     runner.end().await;
     ended
 }
 
-async fn show(args: Args, way: Way, theme: Theme, runner: &mut Runner) -> Result<u8> {
+async fn show(
+    args: Args,
+    options: ConnectOptions,
+    theme: Theme,
+    runner: &mut Runner,
+) -> Result<u8> {
     let mut signals = Signals::new()?;
-    let rights = args.rights(&way);
-    let (endpoints, mut source) = (way.endpoints.clone(), Source::open(&args, way)?);
+    let rights = args.rights(&options);
+    let (endpoints, mut source) = (options.endpoints.clone(), Source::open(&args, options)?);
     let mut screen = Screen::take().context("take over the terminal")?;
     let mut app = App::new(&endpoints, args.interval, source.now());
     app.rights = rights;
@@ -165,7 +170,7 @@ struct Source {
 }
 
 impl Source {
-    fn open(args: &Args, way: Way) -> Result<Self> {
+    fn open(args: &Args, options: ConnectOptions) -> Result<Self> {
         let recorder = match &args.record {
             None => None,
             Some(path) => {
@@ -174,7 +179,7 @@ impl Source {
             }
         };
         let (feed, clock) = match &args.replay {
-            None => (feed::start(way, args.interval), None),
+            None => (feed::start(options, args.interval), None),
             Some(path) => {
                 let played = feed::replay(path, args.speed);
                 let (feed, clock) = played.with_context(|| format!("replay {}", path.display()))?;

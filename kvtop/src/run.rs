@@ -1,7 +1,7 @@
 //! Runs kvctl beside the dashboard, one command at a time. It has no terminal: what it prints becomes
 //! events, and nobody is asked anything.
 
-use crate::args::Way;
+use crate::args::ConnectOptions;
 use crate::event::Event;
 use std::path::PathBuf;
 use std::process::{ExitStatus, Stdio};
@@ -40,18 +40,18 @@ pub struct Runner {
 
 impl Runner {
     /// Its commands go the way that the dashboard goes.
-    pub fn new(way: &Way) -> Self {
+    pub fn new(options: &ConnectOptions) -> Self {
         let (sender, events) = mpsc::channel(EVENTS_MAX);
         let path = |path: &Option<PathBuf>| path.as_ref().map(|path| path.display().to_string());
         let variables = [
-            ("KVCTL_PROFILE", way.profile.clone()),
-            ("KVCTL_TLS_CA", path(&way.tls.ca)),
-            ("KVCTL_TLS_CERT", path(&way.tls.cert)),
-            ("KVCTL_TLS_KEY", path(&way.tls.key)),
+            ("KVCTL_PROFILE", options.profile.clone()),
+            ("KVCTL_TLS_CA", path(&options.tls.ca)),
+            ("KVCTL_TLS_CERT", path(&options.tls.cert)),
+            ("KVCTL_TLS_KEY", path(&options.tls.key)),
             ("NO_COLOR", Some("1".into())),
         ];
         let variables = variables.into_iter().filter_map(|(name, value)| Some((name, value?)));
-        let (variables, given) = (variables.collect(), way.endpoints.clone());
+        let (variables, given) = (variables.collect(), options.endpoints.clone());
         Self { events, sender, variables, given, running: None }
     }
 

@@ -3,13 +3,13 @@
 //! It knows neither the screen nor the network, and time is an argument.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
-mod course;
 mod details;
 mod filter;
 mod history;
 mod lag;
 mod log;
 mod moves;
+mod node_series;
 mod past;
 mod rates;
 mod ring;
@@ -17,13 +17,13 @@ mod sort;
 mod steps;
 mod what_if;
 
-pub use course::{Course, Measure};
 pub use details::{Rounds, Wanted, live_elsewhere, thin_without, worst, worst_lags};
 pub use filter::Filter;
 pub use history::{Gauges, History, Point};
 pub use lag::{CHECKED, LAG, LAG_SPAN, Lag, LagTrack};
 pub use log::{Entry, Log, Told};
 pub use moves::{Moves, is_changing, is_moving, is_there};
+pub use node_series::{Measure, NodeSeries};
 pub use past::Past;
 pub use rates::{Load, Rates};
 pub use ring::{Member, Ring};
@@ -98,7 +98,7 @@ pub struct Cluster {
     pub log: Log,
     tracks: BTreeMap<Uid, Track>,
     lags: BTreeMap<Uid, LagTrack>,
-    courses: BTreeMap<Uid, Course>,
+    courses: BTreeMap<Uid, NodeSeries>,
     details: Details,
 }
 
@@ -165,8 +165,8 @@ impl Cluster {
         if now.saturating_sub(before) <= gap_max {
             self.history.push(point);
             for node in &self.nodes {
-                let course = self.courses.entry(node.uid.clone()).or_default();
-                course.take(node, (before, now), view.observed_at_ms);
+                let series = self.courses.entry(node.uid.clone()).or_default();
+                series.take(node, (before, now), view.observed_at_ms);
             }
         }
         self.view = view;
@@ -184,7 +184,7 @@ impl Cluster {
     }
 
     /// How a node did lately.
-    pub fn course(&self, node: &Node) -> Option<&Course> {
+    pub fn series(&self, node: &Node) -> Option<&NodeSeries> {
         self.courses.get(&node.uid)
     }
 

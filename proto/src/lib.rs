@@ -22,6 +22,7 @@ pub mod env;
 pub mod error;
 pub mod file;
 pub mod histogram;
+pub mod natural;
 pub mod op;
 pub mod profile;
 pub mod shell;

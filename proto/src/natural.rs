@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 
 /// Compares names by their letters, and by the numbers in them. Equal only if they are the same.
-pub(crate) fn order(a: &str, b: &str) -> Ordering {
+pub fn order(a: &str, b: &str) -> Ordering {
     let (mut left, mut right) = (a, b);
     loop {
         let (one, other) = (digits(left), digits(right));
@@ -31,12 +31,12 @@ pub(crate) fn order(a: &str, b: &str) -> Ordering {
 }
 
 /// Sorts what has a name.
-pub(crate) fn sort_by_name<T>(items: &mut [T], name: impl Fn(&T) -> &str) {
+pub fn sort_by_name<T>(items: &mut [T], name: impl Fn(&T) -> &str) {
     items.sort_by(|a, b| order(name(a), name(b)));
 }
 
 /// Sorts names.
-pub(crate) fn sort(names: &mut [String]) {
+pub fn sort(names: &mut [String]) {
     sort_by_name(names, |name| name.as_str());
 }
 

@@ -1,4 +1,4 @@
-//! The grammar of backups.
+//! Arguments of `backup`.
 
 use super::{Integers, OnConflict, WriteQuorum};
 use clap::{Args, Subcommand, ValueEnum};

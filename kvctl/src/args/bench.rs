@@ -1,7 +1,7 @@
-//! The grammar of `bench`.
+//! Arguments of `bench`.
 
+use crate::args::units::parse_size;
 use crate::time::parse_duration;
-use crate::units::parse_size;
 use clap::{Args, ValueEnum};
 use std::time::Duration;
 

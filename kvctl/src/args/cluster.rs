@@ -1,4 +1,4 @@
-//! The grammar of `cluster`.
+//! Arguments of `cluster`.
 
 use super::Policy;
 use clap::{Args, Subcommand};

@@ -1,4 +1,4 @@
-//! The grammar of the commands for keys and values.
+//! Arguments of the commands that read and write keys.
 
 use clap::{Args, ValueEnum};
 use proto::ttl;

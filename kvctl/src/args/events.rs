@@ -1,4 +1,4 @@
-//! The grammar of `events`.
+//! Arguments of `events`.
 
 use crate::time::parse_duration;
 use clap::Args;

@@ -1,4 +1,4 @@
-//! The forms an answer may have, and when it is coloured.
+//! Output formats and colour modes.
 
 use clap::ValueEnum;
 

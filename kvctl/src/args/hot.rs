@@ -1,4 +1,4 @@
-//! The grammar of `hot`.
+//! Arguments of `hot`.
 
 use clap::Args;
 

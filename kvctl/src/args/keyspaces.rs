@@ -1,4 +1,4 @@
-//! The grammar of `keyspaces`.
+//! Arguments of `keyspaces`.
 
 use super::{Propose, parse_ttl};
 use clap::{Args, Subcommand, ValueEnum};

@@ -1,4 +1,4 @@
-//! The grammar of what nodes do in the background, and of their hints and certificates.
+//! Arguments of the commands for background maintenance, hints and certificates.
 
 use clap::Subcommand;
 

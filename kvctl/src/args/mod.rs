@@ -1,34 +1,37 @@
-//! The grammar: what may be typed, and its help. No behaviour.
+//! Command-line argument definitions and help text.
 
 mod backup;
 mod bench;
-mod change;
 mod cluster;
+mod data;
 mod events;
+pub(crate) mod format;
 mod hot;
 mod keyspaces;
+mod maintenance;
 mod nodes;
 mod ring;
+pub(crate) mod rule;
 mod sets;
 mod siblings;
-mod upkeep;
-mod values;
+mod topology;
+pub(crate) mod units;
 
 pub(crate) use backup::*;
 pub(crate) use bench::*;
-pub(crate) use change::*;
 pub(crate) use cluster::*;
+pub(crate) use data::*;
 pub(crate) use events::*;
 pub(crate) use hot::*;
 pub(crate) use keyspaces::*;
+pub(crate) use maintenance::*;
 pub(crate) use nodes::*;
 pub(crate) use ring::*;
 pub(crate) use sets::*;
 pub(crate) use siblings::*;
-pub(crate) use upkeep::*;
-pub(crate) use values::*;
+pub(crate) use topology::*;
 
-use crate::format::{Color, Format};
+use crate::args::format::{Color, Format};
 use crate::time::parse_duration;
 use clap::{Args, Parser, Subcommand};
 use std::path::PathBuf;
@@ -261,7 +264,7 @@ mod tests {
     #[test]
     fn the_manual_has_every_command_and_flag() {
         fn look(command: &clap::Command, group: &str, missing: &mut Vec<String>) {
-            const MANUAL: &str = include_str!("../../docs/kvctl.md");
+            const MANUAL: &str = include_str!("../../../docs/kvctl.md");
             for flag in command.get_arguments().filter_map(|arg| arg.get_long()) {
                 if !["help", "version"].contains(&flag) && !MANUAL.contains(&format!("--{flag}")) {
                     missing.push(format!("--{flag}"));

@@ -1,4 +1,4 @@
-//! The grammar of `nodes`.
+//! Arguments of `nodes`.
 
 use super::{Add, Drain, Remove, Replace, Set, WaitNode};
 use clap::{Subcommand, ValueEnum};

@@ -1,4 +1,4 @@
-//! The grammar of `ring`.
+//! Arguments of `ring`.
 
 use clap::{Subcommand, ValueEnum};
 

@@ -1,4 +1,4 @@
-//! The rules of `check`: what may be demanded of a cluster.
+//! The rules that `check` can require of a cluster.
 
 use crate::time::{for_people, parse_duration};
 use std::fmt;

@@ -1,4 +1,4 @@
-//! The grammar of the commands for sets.
+//! Arguments of the set commands.
 
 use super::{WriteQuorum, parse_ttl};
 use clap::Args;

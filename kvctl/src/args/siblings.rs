@@ -1,4 +1,4 @@
-//! The grammar of what finds and ends concurrent values.
+//! Arguments of the commands that list and resolve siblings.
 
 use super::{OneKey, WriteQuorum};
 use clap::{Args, Subcommand};

@@ -1,9 +1,9 @@
-//! The grammar of what changes the cluster through a plan, and of what waits for it.
+//! Arguments of the commands that change the cluster through a plan or wait for such a change.
 
 use super::{ModeArg, parse_member};
-use crate::rule::{Rule, parse_rule};
+use crate::args::rule::{Rule, parse_rule};
+use crate::args::units::{parse_rate, parse_ratio};
 use crate::time::parse_duration;
-use crate::units::{parse_rate, parse_ratio};
 use clap::{Args, Subcommand, ValueEnum};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -419,7 +419,7 @@ fn parse_op_id(text: &str) -> Result<String, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::{Cli, Command, Nodes};
+    use crate::args::{Cli, Command, Nodes};
     use clap::Parser;
     use clap::error::ErrorKind;
 

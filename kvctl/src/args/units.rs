@@ -1,4 +1,4 @@
-//! Rates and percentages as people type them, amounts as they read them side by side.
+//! Parsers for durations, sizes, rates and ratios in arguments.
 
 /// Bytes a second: `60MiB/s`, `60MiB`, `500KB/s`; `0` and `none` are no bound, which is 0.
 pub(crate) fn parse_rate(text: &str) -> Result<u64, String> {

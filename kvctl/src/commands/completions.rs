@@ -1,7 +1,7 @@
 //! `completions`: a script that has the shell ask kvctl what a word may become, and the answers. Names
 //! of nodes, keyspaces and operations come from the cluster, or are left out if it takes too long.
 
-use crate::cli::{Cli, Global};
+use crate::args::{Cli, Global};
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;

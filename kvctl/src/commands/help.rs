@@ -1,11 +1,11 @@
 //! `help`: of a command, or the exit codes.
 
-use crate::cli::Cli;
+use crate::args::Cli;
 use crate::config::{Settings, Stream};
 use crate::error::Failure;
 use crate::exit::{Exit, MEANINGS};
 use crate::output;
-use crate::table::Table;
+use crate::output::table::Table;
 use clap::{Command, CommandFactory};
 
 pub(crate) fn run(settings: &Settings, topic: &[String]) -> Result<Exit, Failure> {

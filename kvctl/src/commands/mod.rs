@@ -1,70 +1,18 @@
-//! The commands, a file for each noun.
+//! Validates the output format and dispatches to the command's implementation.
 
-mod backup;
-mod bench;
-mod certs;
-mod check;
+mod bulk;
 mod cluster;
-mod compact;
 pub(crate) mod completions;
-mod debug;
-mod delete;
-mod differences;
-mod dump;
-mod edit;
-mod events;
-mod exists;
-mod explain;
-mod export;
-mod gc;
-mod get;
+mod data;
 mod help;
-mod hints;
-mod history;
-mod hot;
-mod http;
-mod incr;
-mod jobs;
-mod keyspaces;
-mod lag;
-mod load;
-mod locate;
-mod ls;
+mod maintenance;
 mod man;
-mod members;
-mod nodes;
-mod now;
-mod op_answer;
-mod op_calls;
-mod op_view;
-mod ops;
-mod owners;
-mod picture;
-mod plan;
-mod plan_view;
-mod policy;
-mod progress;
-mod propose;
-mod put;
-mod quorum;
-mod repair;
-mod resolve;
-mod ring;
-mod safety;
-mod scan;
 mod schema;
-mod scrub;
-mod sets;
-mod siblings;
-mod status;
-mod touch;
-mod tree;
+mod topology;
 mod version;
-mod views;
-mod wait;
-mod watch;
 
-use crate::cli::{
+use crate::args::format::Format;
+use crate::args::{
     Backup, Certs, Cluster, Command, Compact, Debug, Gc, Hints, Keyspaces, Nodes, Plan, Quorum,
     Repair, Ring, Scrub, Siblings,
 };
@@ -72,10 +20,16 @@ use crate::config::{Settings, TIMEOUT};
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::format::Format;
+use bulk::{backup, bench, dump, load};
 use clap::ValueEnum;
-use jobs::Wanted;
+use cluster::{
+    check, debug, events, export, history, hot, locate, nodes, ring, status, views, watch,
+};
+use data::{delete, edit, exists, get, incr, ls, put, resolve, sets, siblings, touch};
+use maintenance::jobs::{self, Wanted};
+use maintenance::{certs, hints};
 use proto::v1::{CompactView, GcView, HintAction, RepairView, ScrubView};
+use topology::{init, keyspaces, members, ops, plan, quorum};
 
 /// Runs one command.
 pub(crate) async fn run(settings: Settings, command: Command) -> Result<Exit, Failure> {
@@ -200,7 +154,7 @@ async fn dispatch(
             ring::show(settings, connection, by, ring::Which { node, lagging }).await
         }
         Command::Keyspaces(command) => keyspaces_command(settings, connection, command).await,
-        Command::Quorum(command) => policy::run(settings, connection, command).await,
+        Command::Quorum(command) => quorum::run(settings, connection, command).await,
         Command::Rebalance(args) => members::rebalance(settings, connection, args).await,
         Command::Plan(command) => plan::run(settings, connection, command).await,
         Command::Ops(command) => ops::run(settings, connection, command).await,
@@ -241,7 +195,7 @@ async fn dispatch(
             jobs::run::<RepairView>(settings, connection, Wanted::Status, node).await
         }
         Command::Debug(Debug::Bundle) => debug::bundle(settings, connection).await,
-        Command::Cluster(Cluster::Init(args)) => cluster::init(settings, args).await,
+        Command::Cluster(Cluster::Init(args)) => init::run(settings, args).await,
         Command::Completions { shell } => completions::run(shell),
         Command::Man { command, out_dir } => man::run(&command, out_dir.as_deref()),
         Command::Schema { name } => schema::run(settings, &name),

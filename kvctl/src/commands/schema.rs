@@ -1,16 +1,20 @@
 //! `schema`: what `-o json` prints, as JSON Schema, made from the types that are printed.
 
-use super::{
-    backup, bench, certs, check, compact, debug, delete, dump, events, exists, explain, export, gc,
-    get, hints, history, hot, incr, keyspaces, load, locate, ls, members, nodes, op_view, plan,
-    policy, put, repair, ring, scrub, sets, siblings, status, version, views,
+use super::bulk::{backup, bench, dump, load};
+use super::cluster::{
+    check, debug, events, export, history, hot, locate, nodes, op_view, ring, status, views,
 };
+use super::data::{delete, exists, get, incr, ls, put, sets, siblings};
+use super::maintenance::{certs, compact, gc, hints, repair, scrub};
+use super::topology::{explain, members, plan, quorum};
+use super::version;
 use crate::config::Settings;
 use crate::error::{Failure, Reported};
 use crate::exit::Exit;
+use crate::keyspace::KeyspaceJson;
+use crate::output::table::Table;
 use crate::output::{self, Answer, Envelope};
 use crate::plan_file::Plan;
-use crate::table::Table;
 use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::Serialize;
@@ -162,12 +166,12 @@ fn documents() -> Vec<Document> {
         answer::<Vec<history::Past>>("kvctl.ring.history/v1", &["ring history"]),
         answer::<export::Layout>("kvctl.ring.export/v1", &["ring export"]),
         answer::<Vec<views::Opinion>>("kvctl.ring.views/v1", &["ring views"]),
-        answer::<Vec<keyspaces::KeyspaceJson>>("kvctl.keyspaces.list/v1", &["keyspaces list"]),
-        answer::<keyspaces::KeyspaceJson>("kvctl.keyspaces.show/v1", &["keyspaces show"]),
-        answer::<keyspaces::KeyspaceJson>("kvctl.keyspaces.create/v1", &["keyspaces create"]),
-        answer::<policy::Show>("kvctl.quorum.show/v1", &["quorum show"]),
+        answer::<Vec<KeyspaceJson>>("kvctl.keyspaces.list/v1", &["keyspaces list"]),
+        answer::<KeyspaceJson>("kvctl.keyspaces.show/v1", &["keyspaces show"]),
+        answer::<KeyspaceJson>("kvctl.keyspaces.create/v1", &["keyspaces create"]),
+        answer::<quorum::Show>("kvctl.quorum.show/v1", &["quorum show"]),
         answer::<explain::Explained>("kvctl.quorum.explain/v1", &["quorum explain"]),
-        answer::<policy::WhatIf>("kvctl.quorum.what_if/v1", &["quorum what-if"]),
+        answer::<quorum::WhatIf>("kvctl.quorum.what_if/v1", &["quorum what-if"]),
         Document {
             commands: [&["plan create", "plan show"], &CHANGES[..]].concat(),
             ..answer::<Plan>("kvctl.plan/v1", &[])
@@ -200,7 +204,7 @@ fn documents() -> Vec<Document> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::Cli;
+    use crate::args::Cli;
     use clap::CommandFactory;
 
     #[test]

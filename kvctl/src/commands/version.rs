@@ -4,8 +4,8 @@ use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
+use crate::output::table::Table;
 use crate::output::{Answer, Envelope};
-use crate::table::Table;
 use schemars::JsonSchema;
 use serde::Serialize;
 

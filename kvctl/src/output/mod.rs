@@ -1,19 +1,22 @@
-//! Answers on stdout: one value, printed as a table, JSON, lines, tabs or names. Notes on stderr.
+//! Prints results on stdout as a table, JSON, JSON Lines, TSV or names, and notes on stderr.
+
+pub(crate) mod progress;
+pub(crate) mod screen;
+pub(crate) mod table;
 
 use crate::advice;
+use crate::args::format::Format;
 use crate::config::Settings;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::format::Format;
 use crate::printable::printable;
-use crate::screen;
-use crate::table::{Table, wrapped};
 use crate::time::rfc3339;
 use crate::value::hex;
 use proto::v1::ClusterView;
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::io::{self, ErrorKind, Write};
+use table::{Table, wrapped};
 
 /// The envelope of every answer about a cluster.
 #[derive(Debug, JsonSchema, Serialize)]

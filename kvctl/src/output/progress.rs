@@ -1,4 +1,4 @@
-//! How far a bulk command is: a bar on a terminal, dated lines elsewhere.
+//! Progress of a bulk command: a bar on a terminal, timestamped lines otherwise.
 
 use crate::config::Settings;
 use crate::time::{for_people, now_ms, time_of_day};
@@ -37,19 +37,19 @@ pub(crate) struct Progress {
 }
 
 /// When the next line is due: soon enough to see that it gets on, never so often that it floods.
-pub(super) struct Pace {
+pub(crate) struct Pace {
     last_line: Instant,
     last_percent: u64,
 }
 
 impl Pace {
     /// Starts now, from nothing.
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self { last_line: Instant::now(), last_percent: 0 }
     }
 
     /// Whether a line is due; one that is counts as printed.
-    pub(super) fn due(&mut self, percent: u64) -> bool {
+    pub(crate) fn due(&mut self, percent: u64) -> bool {
         let waited = self.last_line.elapsed();
         let further = percent >= self.last_percent + LINE_EVERY_PERCENT;
         if waited < LINE_AT_MOST_EVERY || (waited < LINE_EVERY && !further) {

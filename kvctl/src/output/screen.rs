@@ -1,4 +1,4 @@
-//! Text that is drawn again and again in the same place of a terminal.
+//! Redraws text in place on a terminal.
 
 use std::fmt::Write;
 use unicode_width::UnicodeWidthChar;

@@ -1,7 +1,7 @@
-//! Aligned columns.
+//! Tables with aligned columns.
 
 use crate::config::Stream;
-use crate::screen;
+use crate::output::screen;
 use std::borrow::Cow;
 use unicode_width::UnicodeWidthStr;
 

@@ -1,7 +1,7 @@
 //! What can be done about whatever is selected.
 
 use super::{App, Screen};
-use crate::change::{Deed, Form};
+use crate::change::{AdminAction, Form};
 use crate::state::{Cluster, Node, alternatives, mode_word};
 use proto::v1::change::Change as Wanted;
 use proto::v1::{
@@ -20,7 +20,7 @@ pub struct Choice {
 /// What is next when it is chosen.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Then {
-    Do(Deed),
+    Do(AdminAction),
     Ask(Form),
 }
 
@@ -49,19 +49,23 @@ fn of_cluster(cluster: &Cluster) -> Vec<Choice> {
 
 fn of_node(node: &Node) -> Vec<Choice> {
     let name = || node.seen.name.clone();
-    let remove = |dead| Deed::Change(Wanted::Remove(RemoveNode { node: name(), dead }));
+    let remove = |dead| AdminAction::Change(Wanted::Remove(RemoveNode { node: name(), dead }));
     let mut choices = Vec::new();
     if node.state() == NodeState::Up {
         let draining = node.seen.draining;
         choices.push(match draining {
-            true => done("take client requests again", Deed::Serving { node: name(), on: true }),
+            true => {
+                done("take client requests again", AdminAction::Serving { node: name(), on: true })
+            }
             false => done(
                 "take no client requests, before it is stopped",
-                Deed::Serving { node: name(), on: false },
+                AdminAction::Serving { node: name(), on: false },
             ),
         });
-        choices
-            .push(done("compare its copies with the others' now", Deed::Repair { node: name() }));
+        choices.push(done(
+            "compare its copies with the others' now",
+            AdminAction::Repair { node: name() },
+        ));
         choices.push(asked("change its weight", Form::Weight { node: name() }));
         choices
             .push(asked("replace it by a new node", Form::Replace { node: name(), dead: false }));
@@ -95,10 +99,10 @@ fn of_keyspace(view: &KeyspaceView) -> Vec<Choice> {
             mode: Some(mode.into()),
             ..Default::default()
         };
-        done(&words, Deed::Change(Wanted::SetKeyspace(set)))
+        done(&words, AdminAction::Change(Wanted::SetKeyspace(set)))
     };
     let mut choices: Vec<Choice> = alternatives(&now).into_iter().map(change).collect();
-    let delete = Deed::Change(Wanted::DropKeyspace(settings.name.clone()));
+    let delete = AdminAction::Change(Wanted::DropKeyspace(settings.name.clone()));
     choices.push(done("delete it, and all it holds", delete));
     choices
 }
@@ -108,17 +112,19 @@ fn of_operations(app: &App, cluster: &Cluster) -> Vec<Choice> {
     for op in &cluster.view.ops {
         let id = || op.id.clone();
         choices.push(match op.paused {
-            true => done(&format!("go on with {}", op.id), Deed::Moving { op: id(), on: true }),
-            false => done(&format!("pause {}", op.id), Deed::Moving { op: id(), on: false }),
+            true => {
+                done(&format!("go on with {}", op.id), AdminAction::Moving { op: id(), on: true })
+            }
+            false => done(&format!("pause {}", op.id), AdminAction::Moving { op: id(), on: false }),
         });
-        let cancel = Deed::Change(Wanted::Cancel(id()));
+        let cancel = AdminAction::Change(Wanted::Cancel(id()));
         choices.push(done(&format!("cancel {}, and change it back", op.id), cancel));
     }
     if choices.is_empty() {
         let ended = cluster.moves(app.now).into_iter().flat_map(|moves| &moves.reply.ops);
         if let Some(op) = ended.into_iter().find(|op| op.state() == OpState::Done) {
             let words = format!("change back {}: {}", op.id, op.lines.join(", "));
-            choices.push(done(&words, Deed::Change(Wanted::Undo(op.id.clone()))));
+            choices.push(done(&words, AdminAction::Change(Wanted::Undo(op.id.clone()))));
         }
         choices.push(rebalance());
     }
@@ -128,12 +134,12 @@ fn of_operations(app: &App, cluster: &Cluster) -> Vec<Choice> {
 fn rebalance() -> Choice {
     done(
         "move copies until all have their fair share",
-        Deed::Change(Wanted::Rebalance(Rebalance {})),
+        AdminAction::Change(Wanted::Rebalance(Rebalance {})),
     )
 }
 
-fn done(words: &str, deed: Deed) -> Choice {
-    Choice { words: words.to_owned(), then: Then::Do(deed) }
+fn done(words: &str, action: AdminAction) -> Choice {
+    Choice { words: words.to_owned(), then: Then::Do(action) }
 }
 
 fn asked(words: &str, form: Form) -> Choice {

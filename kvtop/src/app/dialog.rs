@@ -3,7 +3,7 @@
 
 use super::choices::{Choice, Then};
 use super::{App, Effect, Rights};
-use crate::change::{Answer, Deed, Form, Request};
+use crate::change::{AdminAction, Answer, Form, Request};
 use crate::keymap::{Action, Edit};
 use crate::state::hex;
 use proto::v1::Plan;
@@ -35,13 +35,13 @@ pub enum Step {
     },
     /// The cluster was asked: to make the plan, or to do it.
     Wait {
-        deed: Deed,
+        action: AdminAction,
         doing: bool,
     },
     Confirm(Question),
     /// How it ended.
     Told {
-        deed: Deed,
+        action: AdminAction,
         said: Vec<String>,
         well: bool,
     },
@@ -50,7 +50,7 @@ pub enum Step {
 /// The last question.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Question {
-    pub deed: Deed,
+    pub action: AdminAction,
     /// What the cluster says that it does; `None`: it needs no plan.
     pub plan: Option<Box<Plan>>,
     /// The cluster has changed since the plan that was confirmed before.
@@ -76,12 +76,12 @@ impl Dialog {
     pub fn command(&self) -> Option<String> {
         match &self.step {
             Step::Choose { choices, row } => match &choices.get(*row)?.then {
-                Then::Do(deed) => Some(deed.command()),
+                Then::Do(action) => Some(action.command()),
                 Then::Ask(_) => None,
             },
             Step::Fill { .. } => None,
-            Step::Wait { deed, .. } | Step::Told { deed, .. } => Some(deed.command()),
-            Step::Confirm(question) => Some(question.deed.command()),
+            Step::Wait { action, .. } | Step::Told { action, .. } => Some(action.command()),
+            Step::Confirm(question) => Some(question.action.command()),
         }
     }
 
@@ -185,7 +185,7 @@ impl App {
     fn enter(&mut self, mut dialog: Dialog) -> Effect {
         let request = match dialog.step.clone() {
             Step::Choose { choices, row } => match choices.get(row).map(|it| it.then.clone()) {
-                Some(Then::Do(deed)) => self.prepare(&mut dialog, deed),
+                Some(Then::Do(action)) => self.prepare(&mut dialog, action),
                 Some(Then::Ask(form)) => {
                     let (typed, wrong) = (String::new(), String::new());
                     dialog.step = Step::Fill { form, typed, wrong };
@@ -194,7 +194,7 @@ impl App {
                 None => return Effect::None,
             },
             Step::Fill { form, typed, .. } => match form.filled(&typed) {
-                Ok(deed) => self.prepare(&mut dialog, deed),
+                Ok(action) => self.prepare(&mut dialog, action),
                 Err(wrong) => {
                     dialog.step = Step::Fill { form, typed, wrong };
                     None
@@ -203,9 +203,9 @@ impl App {
             Step::Confirm(question) if question.yes => {
                 let request = match question.plan {
                     Some(plan) => Request::Apply(plan),
-                    None => Request::Do(question.deed.clone()),
+                    None => Request::Do(question.action.clone()),
                 };
-                dialog.step = Step::Wait { deed: question.deed, doing: true };
+                dialog.step = Step::Wait { action: question.action, doing: true };
                 Some(request)
             }
             Step::Wait { .. } => None,
@@ -225,31 +225,31 @@ impl App {
     }
 
     /// Has a plan made, or asks at once where none is needed.
-    fn prepare(&self, dialog: &mut Dialog, deed: Deed) -> Option<Request> {
-        if let Deed::Change(wanted) = &deed {
+    fn prepare(&self, dialog: &mut Dialog, action: AdminAction) -> Option<Request> {
+        if let AdminAction::Change(wanted) = &action {
             let request = Request::Plan(wanted.clone());
-            dialog.step = Step::Wait { deed, doing: false };
+            dialog.step = Step::Wait { action, doing: false };
             return Some(request);
         }
-        dialog.step = self.question(deed, None, false);
+        dialog.step = self.question(action, None, false);
         None
     }
 
     /// Cancel has the focus. Who changes a protected profile types its name; who loses data, the name
     /// of what it is lost with.
-    fn question(&self, deed: Deed, plan: Option<Box<Plan>>, anew: bool) -> Step {
+    fn question(&self, action: AdminAction, plan: Option<Box<Plan>>, anew: bool) -> Step {
         let protected = match &self.rights {
             Rights::Admin { protected, .. } => protected.clone(),
             _ => None,
         };
         let loses = plan.as_ref().is_some_and(|plan| !plan.forces.is_empty());
-        let lost = loses.then(|| match deed.whom() {
+        let lost = loses.then(|| match action.whom() {
             "" => "lose data".to_owned(),
             name => name.to_owned(),
         });
         let name = protected.into_iter().chain(lost).collect::<Vec<_>>().join(" ");
         let typed = String::new();
-        Step::Confirm(Question { deed, plan, anew, name, typed, yes: false })
+        Step::Confirm(Question { action, plan, anew, name, typed, yes: false })
     }
 
     /// Takes in what came of request `number`.
@@ -266,16 +266,16 @@ impl App {
             }
             return;
         };
-        let Step::Wait { deed, .. } = dialog.step else { return };
+        let Step::Wait { action, .. } = dialog.step else { return };
         dialog.step = match answer {
             Answer::Planned(plan) | Answer::Stale(plan) if plan.lines.is_empty() => {
                 let said = vec!["nothing to change: the cluster is already as wanted".into()];
-                Step::Told { deed, said, well: true }
+                Step::Told { action, said, well: true }
             }
-            Answer::Planned(plan) => self.question(deed, Some(plan), false),
-            Answer::Stale(plan) => self.question(deed, Some(plan), true),
-            Answer::Done(what) => Step::Told { deed, said: vec![what], well: true },
-            Answer::Failed(said) => Step::Told { deed, said, well: false },
+            Answer::Planned(plan) => self.question(action, Some(plan), false),
+            Answer::Stale(plan) => self.question(action, Some(plan), true),
+            Answer::Done(what) => Step::Told { action, said: vec![what], well: true },
+            Answer::Failed(said) => Step::Told { action, said, well: false },
         };
         self.dialog = Some(dialog);
     }

@@ -1,6 +1,6 @@
 //! Has the cluster make plans and changes, by the same calls as kvctl.
 
-use crate::change::{Answer, Deed, Request};
+use crate::change::{AdminAction, Answer, Request};
 use proto::client::{Client, root_cause};
 use proto::env::filled;
 use proto::error::detail;
@@ -32,7 +32,7 @@ pub(super) async fn ask(client: Option<Client>, request: Request) -> Answer {
             Err(status) => failed(&status, Some("nothing was changed")),
         },
         Request::Apply(plan) => apply(&client, *plan).await,
-        Request::Do(deed) => match act(&client, deed).await {
+        Request::Do(action) => match act(&client, action).await {
             Ok(what) => Answer::Done(what),
             Err(status) => failed(&status, None),
         },
@@ -50,11 +50,11 @@ async fn plan(client: &Client, changes: Vec<Change>) -> Result<Plan, Status> {
 
 /// Applies a plan. It has a name, so that it can be found though the answer is lost.
 async fn apply(client: &Client, accepted: Plan) -> Answer {
-    let Ok(chance) = getrandom::u64() else {
+    let Ok(random) = getrandom::u64() else {
         return Answer::Failed(vec!["no random name for the operation could be made".into()]);
     };
     // As kvctl names those that it names itself, and leaves out of lists.
-    let name = format!("kvctl-{chance:016x}");
+    let name = format!("kvctl-{random:016x}");
     let changes = accepted.changes;
     let request = ApplyPlanRequest {
         changes: changes.clone(),
@@ -86,11 +86,11 @@ fn begun(op: &Op) -> String {
     format!("{} has begun: {}. View 7 shows how far it is", op.id, op.lines.join(", "))
 }
 
-async fn act(client: &Client, deed: Deed) -> Result<String, Status> {
+async fn act(client: &Client, action: AdminAction) -> Result<String, Status> {
     let mut admin = client.admin();
-    match deed {
-        Deed::Change(_) => Err(Status::internal("a change needs a plan")),
-        Deed::Serving { node, on } => {
+    match action {
+        AdminAction::Change(_) => Err(Status::internal("a change needs a plan")),
+        AdminAction::Serving { node, on } => {
             let request = DrainRequest { node: node.clone(), on: !on };
             let left = answered(admin.drain(request)).await?.requests;
             Ok(match on {
@@ -98,14 +98,14 @@ async fn act(client: &Client, deed: Deed) -> Result<String, Status> {
                 false => format!("{node} takes no new requests; {left} are under way"),
             })
         }
-        Deed::Moving { op, on } => {
+        AdminAction::Moving { op, on } => {
             let action = if on { OpsAction::Resume } else { OpsAction::Pause };
             let request =
                 OpsRequest { action: action.into(), op: op.clone(), ..Default::default() };
             answered(admin.ops(request)).await?;
             Ok(format!("{op} {}", if on { "moves copies again" } else { "is paused" }))
         }
-        Deed::Repair { node } => {
+        AdminAction::Repair { node } => {
             let request = RepairRequest { start: true, node: node.clone() };
             let reply = answered(admin.repair(request)).await?;
             match reply.nodes.iter().find(|view| !view.error.is_empty()) {

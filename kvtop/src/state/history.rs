@@ -187,8 +187,8 @@ fn merge(into: &mut [u64; BUCKETS], from: &[u64; BUCKETS]) {
 
 #[cfg(test)]
 mod tests {
-    use super::super::steps::{HISTORY_SPAN, STRETCHES_MAX};
     use super::*;
+    use crate::state::steps::{HISTORY_SPAN, STRETCHES_MAX};
 
     fn point(from: Millis, to: Millis, gets: Option<f64>) -> Point {
         let rates = gets.map(|gets| Rates { gets, ..Default::default() });

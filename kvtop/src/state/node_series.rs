@@ -1,4 +1,4 @@
-//! How one node did in the last half hour: little enough to keep for each of a thousand.
+//! The last 30 minutes of one node's metrics, compact enough to keep for 1,000 nodes.
 
 use super::steps::{Steps, Stretch};
 use super::{Load, Millis, Node, Slices};
@@ -22,9 +22,9 @@ pub enum Measure {
 /// How many there are.
 const MEASURES: usize = 8;
 
-/// One node over time.
+/// The time series of one node.
 #[derive(Clone, Debug)]
-pub struct Course(Steps<Stay>);
+pub struct NodeSeries(Steps<Stay>);
 
 /// Sums of so many samples; what is not known is no number.
 #[derive(Clone, Debug)]
@@ -53,13 +53,13 @@ impl Stretch for Stay {
     }
 }
 
-impl Default for Course {
+impl Default for NodeSeries {
     fn default() -> Self {
         Self(Steps::new(FINE_SPAN))
     }
 }
 
-impl Course {
+impl NodeSeries {
     /// Takes in how the node was between two samples, at `then` on the viewpoint's clock.
     pub(super) fn take(&mut self, node: &Node, (from, to): (Millis, Millis), then: Millis) {
         let of = |value: fn(&Load) -> Option<f64>| node.load.as_ref().and_then(value);
@@ -100,18 +100,18 @@ mod tests {
 
     #[test]
     fn steps_are_means_and_a_thousand_nodes_take_little() {
-        let mut course = Course::default();
+        let mut series = NodeSeries::default();
         for second in 0..4_000_u64 {
             let mut sums = [f32::NAN; MEASURES];
             sums[Measure::Puts as usize] = (second % 10) as f32;
             let (from, to) = (second * 1_000, (second + 1) * 1_000);
-            course.0.push(Stay { from, to, samples: 1.0, sums });
+            series.0.push(Stay { from, to, samples: 1.0, sums });
         }
         let slices = Slices { end: 4_000_000, span: 1_800_000, columns: 30 };
-        let puts = course.slices(slices, Measure::Puts);
+        let puts = series.slices(slices, Measure::Puts);
         assert!(puts.iter().all(|mean| (mean.unwrap() - 4.5).abs() < 1.0), "{puts:?}");
-        assert!(course.slices(slices, Measure::Gets).iter().all(Option::is_none));
-        let bytes = course.0.iter().count() * size_of::<Stay>();
+        assert!(series.slices(slices, Measure::Gets).iter().all(Option::is_none));
+        let bytes = series.0.iter().count() * size_of::<Stay>();
         assert!(bytes < 20_000, "{bytes}");
     }
 }

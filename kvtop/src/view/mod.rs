@@ -1,49 +1,24 @@
-//! The picture. It only reads.
+//! Renders the application state without modifying it.
 
 mod canvas;
-mod cells;
-mod chart;
-mod dialog;
-mod events;
-mod frame;
-mod header;
-mod heat;
-mod held;
-mod help;
-mod keyspaces;
-mod lag;
-mod log;
-mod moves;
-mod node;
-mod nodes;
 pub mod number;
-mod output;
-mod overview;
-mod ownership;
-mod plan;
-mod requests;
-mod ring;
-mod ring_picture;
-mod screen;
-mod share_table;
-mod shares;
-mod small;
-mod table;
+mod screens;
 mod text;
 pub mod theme;
-mod traffic;
-mod trends;
-mod verdict;
+mod widgets;
 
 use crate::app::{App, Screen};
 use canvas::Canvas;
 use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
+use screens::{
+    dialog, help, keyspaces, lag, log, moves, node, nodes, output, overview, requests, ring,
+};
 use theme::Theme;
 
 pub use canvas::Spots;
-pub use moves::op_word;
-pub use verdict::word;
+pub use screens::moves::op_word;
+pub use widgets::health_summary::word;
 
 /// Draws the dashboard into `area`, and tells where a click on it means something.
 pub fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Buffer) -> Spots {
@@ -57,12 +32,12 @@ pub fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Buffer) -> Spots {
         Some(from) => help::render(app, from, theme, area, on),
         None => match app.screen {
             Screen::Overview => overview::render(app, theme, area, on),
-            Screen::Ring => ownership::render(app, theme, area, on),
+            Screen::Ring => ring::render(app, theme, area, on),
             Screen::Lag => lag::render(app, theme, area, on),
             Screen::Nodes => nodes::render_list(app, theme, area, on),
             Screen::Keyspaces => keyspaces::render(app, theme, area, on),
-            Screen::Requests => traffic::render(app, theme, area, on),
-            Screen::Log => events::render(app, theme, area, on),
+            Screen::Requests => requests::render(app, theme, area, on),
+            Screen::Log => log::render(app, theme, area, on),
             Screen::Moves => moves::render(app, theme, area, on),
             Screen::Node => node::render(app, theme, area, on),
         },

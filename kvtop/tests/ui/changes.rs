@@ -1,11 +1,9 @@
 //! Changes of the cluster: what there is to choose, the plan, and the question.
 
-mod fixture;
-
+use crate::fixture::{Scene, draw, followed_closely, plan, text};
 use crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
-use fixture::{Scene, draw, followed_closely, plan, text};
 use kvtop::app::{App, Effect, Rights, Step};
-use kvtop::change::{Answer, Deed, Request};
+use kvtop::change::{AdminAction, Answer, Request};
 use kvtop::event::{Event, Target};
 use kvtop::view::theme::Theme;
 use proto::v1::change::Change as Wanted;
@@ -140,8 +138,11 @@ fn what_needs_no_plan_is_asked_about_too() {
     let shown = frame(&app);
     assert!(shown.contains("kvctl nodes drain n7") && shown.contains("it stays a replica"));
     let effect = types(&mut app, "\t\n");
-    let drain = Deed::Serving { node: "n7".into(), on: false };
-    assert!(matches!(&effect, Effect::Ask(_, Request::Do(deed)) if *deed == drain), "{effect:?}");
+    let drain = AdminAction::Serving { node: "n7".into(), on: false };
+    assert!(
+        matches!(&effect, Effect::Ask(_, Request::Do(action)) if *action == drain),
+        "{effect:?}"
+    );
     // Whoever does not wait for the answer is told of it all the same.
     types(&mut app, "\u{1b}");
     let Effect::Ask(number, _) = effect else { panic!("{effect:?}") };

@@ -1,12 +1,8 @@
 //! The program as scripts and shells meet it.
 
-mod fixture;
-#[path = "fixture/server.rs"]
-mod server;
-
+use crate::fixture::Scene;
+use crate::fixture::server::{Fake, cluster};
 use clap::CommandFactory;
-use fixture::Scene;
-use server::{Fake, cluster};
 use std::io::{Read, Write};
 use std::process::{Child, ChildStdin, Command, Output, Stdio};
 use std::sync::{Arc, Mutex};

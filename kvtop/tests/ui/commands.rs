@@ -1,9 +1,7 @@
 //! Commands of kvctl typed over a view, and the pane with what they print.
 
-mod fixture;
-
+use crate::fixture::{Scene, draw, followed, text};
 use crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
-use fixture::{Scene, draw, followed, text};
 use kvtop::app::{App, Effect, Rights};
 use kvtop::event::Event;
 use kvtop::view::theme::Theme;

@@ -1,8 +1,6 @@
 //! What the dashboard looks like, at every size it has a picture for.
 
-mod fixture;
-
-use fixture::{Scene, connecting, draw, followed, followed_closely, sample, stale, text};
+use crate::fixture::{Scene, connecting, draw, followed, followed_closely, sample, stale, text};
 use kvtop::app::App;
 use kvtop::event::Event;
 use kvtop::keymap::{Action, BINDINGS};
@@ -186,7 +184,7 @@ fn a_node_opens_and_closes_where_it_was_opened() {
     assert_eq!(app.selected, None);
     // One that leaves the cluster is closed.
     press(&mut app, &[Action::Last, Action::Enter]);
-    sample(&mut app, Scene::new(3, &[]).view(6), fixture::START + 6_000);
+    sample(&mut app, Scene::new(3, &[]).view(6), crate::fixture::START + 6_000);
     assert_eq!((app.screen, app.selected), (kvtop::app::Screen::Overview, None));
 }
 
@@ -264,7 +262,7 @@ fn the_selection_follows_the_node_and_rows_do_not_jump() {
     let order =
         |app: &App| app.nodes().iter().map(|node| node.seen.name.clone()).collect::<Vec<_>>();
     let (before, selected) = (order(&app), app.selected.clone());
-    sample(&mut app, Scene::new(12, &[9]).view(4), fixture::START + 4_000);
+    sample(&mut app, Scene::new(12, &[9]).view(4), crate::fixture::START + 4_000);
     assert_eq!(order(&app), before);
     assert_eq!(app.selected, selected);
     press(&mut app, &[Action::Release]);
@@ -280,7 +278,7 @@ fn a_held_picture_stands_still_and_rates_go_on_behind_it() {
         |app: &App| text(&draw(app, &Theme::MONO, 80, 24)).split_once('\n').unwrap().1.to_owned();
     let held = body(&app);
     for second in 11..30 {
-        sample(&mut app, scene.view(second), fixture::START + second * 1000);
+        sample(&mut app, scene.view(second), crate::fixture::START + second * 1000);
     }
     assert_eq!(body(&app), held);
     press(&mut app, &[Action::Pause]);
@@ -295,8 +293,8 @@ fn a_node_without_fresh_counters_is_unknown_and_not_counted() {
     let mut app = followed(&scene, 10);
     for second in 11..20 {
         let mut view = scene.view(second);
-        view.nodes[0].stats_at_ms = fixture::START + 10_000;
-        sample(&mut app, view, fixture::START + second * 1000);
+        view.nodes[0].stats_at_ms = crate::fixture::START + 10_000;
+        sample(&mut app, view, crate::fixture::START + second * 1000);
     }
     let cluster = app.cluster().unwrap();
     assert!(cluster.nodes[0].load.is_none());
@@ -401,7 +399,7 @@ fn what_is_stuck_names_partition_nodes_step_and_reason() {
     press(&mut app, &[Action::Moves]);
     for second in 76..90 {
         let view = Scene::growing().view(second);
-        sample(&mut app, view, fixture::START + second * 1_000);
+        sample(&mut app, view, crate::fixture::START + second * 1_000);
     }
     let frame = text(&draw(&app, &Theme::MONO, 80, 24));
     assert!(frame.contains("op-7f3a1b2c") && frame.contains("not told yet"), "{frame}");
@@ -431,7 +429,7 @@ fn a_layout_is_asked_for_only_when_the_cluster_names_another() {
     assert!(!app.wants().layout && app.wants().ops);
     let mut view = Scene::new(3, &[]).view(4);
     view.layout = Some(proto::v1::LayoutRef { id: vec![8; 16].into(), depth: 119 });
-    sample(&mut app, view, fixture::START + 4_000);
+    sample(&mut app, view, crate::fixture::START + 4_000);
     assert!(app.wants().layout);
     let frame = text(&draw(&app, &Theme::MONO, 80, 24));
     assert!(frame.contains("as of an older ring"), "{frame}");
@@ -442,9 +440,9 @@ fn a_thousand_nodes_are_no_burden() {
     let scene = Scene::new(1_000, &[7, 700]);
     let views = [scene.view(0), scene.view(1), scene.view(2)];
     let begun = std::time::Instant::now();
-    let mut app = App::new(&["n1:7400".to_owned()], 1_000, fixture::START);
+    let mut app = App::new(&["n1:7400".to_owned()], 1_000, crate::fixture::START);
     for (second, view) in (0..).zip(views) {
-        sample(&mut app, view, fixture::START + second * 1_000);
+        sample(&mut app, view, crate::fixture::START + second * 1_000);
     }
     press(&mut app, &[Action::Last]);
     let frame = text(&draw(&app, &Theme::MONO, 120, 40));

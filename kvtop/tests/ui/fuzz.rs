@@ -1,9 +1,7 @@
-//! Whatever comes, in whatever room: it draws, and does not panic.
+//! Renders after arbitrary events, at arbitrary sizes, and checks that nothing panics.
 
-mod fixture;
-
+use crate::fixture::{START, Scene, draw, plan, text};
 use crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
-use fixture::{START, Scene, draw, plan, text};
 use kvtop::app::{App, Effect, Rights, Screen};
 use kvtop::change::Answer;
 use kvtop::event::{Event, Feed};

@@ -1,9 +1,7 @@
-//! What keys and the mouse do: filter, sort, select, open, go back in time, copy.
+//! Keyboard and mouse input: filtering, sorting, selection, history and copying.
 
-mod fixture;
-
+use crate::fixture::{START, Scene, draw, followed, followed_closely, sample, text};
 use crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
-use fixture::{START, Scene, draw, followed, followed_closely, sample, text};
 use kvtop::app::{App, Effect, Screen};
 use kvtop::event::{Event, Target};
 use kvtop::keymap::Action;

@@ -1,19 +1,15 @@
 //! The feed against nodes that live and die.
 
-mod fixture;
-#[path = "fixture/server.rs"]
-mod server;
-
+use crate::fixture::server::cluster;
 use kvtop::app::{App, Effect, Link};
-use kvtop::args::Way;
-use kvtop::change::{Answer, Deed, Request};
+use kvtop::args::ConnectOptions;
+use kvtop::change::{AdminAction, Answer, Request};
 use kvtop::event::{Event, Feed};
 use kvtop::feed;
 use kvtop::keymap::Action;
 use kvtop::state::Millis;
 use proto::v1::change::Change as Wanted;
 use proto::v1::{Plan, Rebalance};
-use server::cluster;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -32,7 +28,7 @@ impl Session {
         let endpoints = vec![endpoint.to_owned()];
         Self {
             app: App::new(&endpoints, interval, now()),
-            feed: feed::start(Way::clear(endpoints), interval),
+            feed: feed::start(ConnectOptions::clear(endpoints), interval),
         }
     }
 
@@ -97,7 +93,7 @@ async fn a_node_that_takes_connections_but_never_answers_is_passed_over() {
     let (fakes, _scene) = cluster(&[]);
     let endpoints = vec![frozen.local_addr().expect("bound").to_string(), fakes[2].address.clone()];
     let app = App::new(&endpoints, 1_000, now());
-    let mut session = Session { app, feed: feed::start(Way::clear(endpoints), 1_000) };
+    let mut session = Session { app, feed: feed::start(ConnectOptions::clear(endpoints), 1_000) };
     session.until("a sample", |app| app.samples > 0).await;
     assert_eq!(viewpoint(&session.app), "n3");
 }
@@ -165,7 +161,7 @@ async fn the_log_has_what_every_node_saw_and_does_without_where_nobody_tells() {
 async fn a_change_is_planned_made_and_planned_anew_when_another_came_first() {
     let (fakes, _scene) = cluster(&[]);
     let endpoint = fakes[0].address.clone();
-    let mut feed = feed::start(Way::clear(vec![endpoint]), 250);
+    let mut feed = feed::start(ConnectOptions::clear(vec![endpoint]), 250);
     let rebalance = || Request::Plan(Wanted::Rebalance(Rebalance {}));
     feed.ask(1, rebalance());
     let early = answer(&mut feed, 1).await;
@@ -181,7 +177,7 @@ async fn a_change_is_planned_made_and_planned_anew_when_another_came_first() {
     feed.ask(4, Request::Apply(Box::new(older)));
     assert!(matches!(answer(&mut feed, 4).await, Answer::Stale(_)));
 
-    let drain = |node: &str| Request::Do(Deed::Serving { node: node.into(), on: false });
+    let drain = |node: &str| Request::Do(AdminAction::Serving { node: node.into(), on: false });
     feed.ask(5, drain("n2"));
     let done = answer(&mut feed, 5).await;
     assert_eq!(done, Answer::Done("n2 takes no new requests; 3 are under way".into()));

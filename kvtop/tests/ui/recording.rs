@@ -1,8 +1,6 @@
 //! What was recorded, looked at again.
 
-mod fixture;
-
-use fixture::{START, Scene, draw, text};
+use crate::fixture::{START, Scene, draw, text};
 use kvtop::app::App;
 use kvtop::event::{Event, Feed};
 use kvtop::feed;

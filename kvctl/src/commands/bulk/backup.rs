@@ -1,21 +1,21 @@
-//! `backup create|list|verify|restore`: what the cluster holds, in a directory, from time to time.
+//! `backup create|list|verify|restore`: incremental backups in a local directory.
 
 mod create;
 mod folder;
 mod manifest;
-mod pace;
 mod records;
 mod restore;
+mod throttle;
 mod verify;
 
-use crate::cli::Backup;
-use crate::commands::load::How;
+use super::load::How;
+use crate::args::Backup;
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
+use crate::output::table::{Cell, Table, Tone};
 use crate::output::{Answer, ClusterName, Envelope};
-use crate::table::{Cell, Table, Tone};
 use crate::time::rfc3339;
 use crate::value::size;
 use folder::Found;
@@ -24,11 +24,11 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use std::path::Path;
 
-pub(super) use verify::Verified;
+pub(crate) use verify::Verified;
 
 /// A backup, as scripts read it.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(super) struct BackupJson {
+pub(crate) struct BackupJson {
     /// What it is called: its directory.
     backup: String,
     made_at: String,

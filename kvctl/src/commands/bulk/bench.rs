@@ -1,47 +1,47 @@
-//! `bench`: loads a cluster with requests and says what they took.
+//! `bench`: generates load and reports throughput and latency.
 
-mod chance;
 mod clean;
 mod clients;
 mod ledger;
 mod live;
-mod pace;
 mod records;
 mod report;
+mod rng;
+mod schedule;
 mod servers;
-mod tally;
-mod way;
+mod stats;
+mod transport;
 mod workload;
 
-pub(super) use report::Json;
+pub(crate) use report::Json;
 
-use crate::cli::{self, Sizes};
-use crate::commands::http;
+use crate::args::units::counted;
+use crate::args::{self, Sizes};
 use crate::config::Settings;
 use crate::confirm::if_protected;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
+use crate::http;
 use crate::output::note;
-use crate::units::counted;
 use crate::value::size;
 use clients::{Chore, Client, Run, together};
 use ledger::{ADDED_MAX, Ledger};
 use live::Live;
-use pace::Pace;
 use proto::VALUE_BYTES_MAX;
 use proto::dial::Dial;
 use proto::v1::{ClusterView, Keyspace, NodeState, NodeView};
 use records::{NUMBER_BYTES, PREFIX, Records};
 use report::{Measured, Verified};
+use schedule::Schedule;
 use servers::Used;
+use stats::{Counts, Stats};
 use std::future::Future;
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
-use tally::{Counts, Tally};
-use way::Manner;
+use transport::RequestOptions;
 use workload::Workload;
 
 /// Values that clients send or receive at a time, together.
@@ -59,7 +59,7 @@ const ARRIVAL: Duration = Duration::from_secs(10);
 pub(crate) async fn run(
     settings: &Settings,
     connection: &Connection,
-    args: cli::Bench,
+    args: args::Bench,
 ) -> Result<Exit, Failure> {
     if args.clean {
         return clean::run(settings, connection).await;
@@ -70,7 +70,7 @@ pub(crate) async fn run(
     let nodes = nodes(&view, &args.via)?;
     if_protected(settings, "loading the cluster with requests").await?;
     let run = Arc::new(prepare(settings, &args, &nodes)?);
-    let prefix = run.manner.records.prefix();
+    let prefix = run.options.records.prefix();
     note(
         settings,
         &format!(
@@ -94,13 +94,13 @@ pub(crate) async fn run(
     }
     let measured = outcome?;
     measured.print(settings, &args, &run, &view, &keyspace)?;
-    Ok(measured.exit(&keyspace, &run.manner))
+    Ok(measured.exit(&keyspace, &run.options))
 }
 
 /// Loads the keys, asks for them, and looks at all of them again.
 async fn measure(
     settings: &Settings,
-    args: &cli::Bench,
+    args: &args::Bench,
     run: &Arc<Run>,
     view: &ClusterView,
     mut clients: Vec<Client>,
@@ -108,8 +108,8 @@ async fn measure(
     if run.workload.reads() {
         clients = chore(settings, clients, Chore::Load, args.keys.into()).await?;
     }
-    let pace = Arc::new(Pace::start(args.rate, args.warm_up, args.length));
-    let counted_from = pace.counted_from();
+    let schedule = Arc::new(Schedule::start(args.rate, args.warm_up, args.length));
+    let counted_from = schedule.counted_from();
     let dial = http::Dial::new(settings).map_err(Failure::usage)?;
     // Those that are not asked work too, as replicas.
     let up = view.nodes.iter().filter(|node| node.state() == NodeState::Up);
@@ -122,11 +122,11 @@ async fn measure(
         tokio::time::sleep_until((counted_from + args.length).into()).await;
         Used::now(&dial, &addresses).await.since(&before)
     };
-    let asking = together(clients, |client| client.measure(Arc::clone(&pace), counted_from));
+    let asking = together(clients, |client| client.measure(Arc::clone(&schedule), counted_from));
     let mut counts = Counts::new();
     let both = async { tokio::join!(asking, used) };
     let shown = watch(settings, "measuring", both, |live, since| {
-        let recent = run.tally.drain(&mut counts);
+        let recent = run.stats.drain(&mut counts);
         // None while it warms up.
         match Instant::now().checked_duration_since(counted_from) {
             None => live.show("warming up", 0, ""),
@@ -138,13 +138,13 @@ async fn measure(
         }
     });
     let (clients, (by_nodes, here)) = shown.await;
-    run.tally.drain(&mut counts);
+    run.stats.drain(&mut counts);
     let verified = match run.verify {
         true => Some(verify(settings, run, clients).await?),
         false => None,
     };
     let servers = names.into_iter().zip(by_nodes).collect();
-    Ok(Measured { counts, unsent: pace.unsent(), servers, here, verified })
+    Ok(Measured { counts, unsent: schedule.unsent(), servers, here, verified })
 }
 
 /// Reads every key once more. What is not there may be on its way, and is looked at again.
@@ -221,13 +221,13 @@ async fn watch<T>(
     }
 }
 
-fn prepare(settings: &Settings, args: &cli::Bench, nodes: &[NodeView]) -> Result<Run, Failure> {
+fn prepare(settings: &Settings, args: &args::Bench, nodes: &[NodeView]) -> Result<Run, Failure> {
     let mut id = [0; 4];
     getrandom::fill(&mut id).map_err(|error| Failure::internal(error.to_string()))?;
     let workload = Workload::new(args.mix, args.distribution);
     let added = if workload.adds() { ADDED_MAX } else { 0 };
     let http = args.http.then(|| http::Dial::new(settings)).transpose();
-    let usual = Manner {
+    let usual = RequestOptions {
         keyspace: settings.keyspace.clone(),
         r: None,
         w: None,
@@ -235,11 +235,11 @@ fn prepare(settings: &Settings, args: &cli::Bench, nodes: &[NodeView]) -> Result
         records: Records { run: u32::from_be_bytes(id), sizes: args.size },
     };
     Ok(Run {
-        manner: Manner { r: args.r, w: args.w, ..usual.clone() },
+        options: RequestOptions { r: args.r, w: args.w, ..usual.clone() },
         usual,
         workload,
         ledger: Ledger::new(args.keys.into(), added),
-        tally: Tally::new(),
+        stats: Stats::new(),
         verify: args.verify,
         doubtful: Mutex::default(),
         nodes: nodes.iter().map(|node| node.name.clone()).collect(),
@@ -260,7 +260,7 @@ fn keyspace(view: &ClusterView, name: &str) -> Result<Keyspace, Failure> {
 
 /// The nodes that are asked: those that are named, or all that are up.
 fn nodes(view: &ClusterView, named: &[String]) -> Result<Vec<NodeView>, Failure> {
-    let named = named.iter().map(|name| super::nodes::find(view, name).cloned());
+    let named = named.iter().map(|name| crate::commands::cluster::nodes::find(view, name).cloned());
     let named = named.collect::<Result<Vec<NodeView>, Failure>>()?;
     if !named.is_empty() {
         return Ok(named);
@@ -275,7 +275,7 @@ fn nodes(view: &ClusterView, named: &[String]) -> Result<Vec<NodeView>, Failure>
 }
 
 /// Refuses what the cluster or this machine has no room for.
-fn check(args: &cli::Bench, view: &ClusterView, keyspace: &Keyspace) -> Result<(), Failure> {
+fn check(args: &args::Bench, view: &ClusterView, keyspace: &Keyspace) -> Result<(), Failure> {
     let Sizes { least, most } = args.size;
     let limit = match keyspace.value_bytes_max {
         0 => VALUE_BYTES_MAX,

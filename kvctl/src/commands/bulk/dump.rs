@@ -1,14 +1,14 @@
-//! `dump`: every value of a keyspace, as JSON, as files, or as hashes; or its keys.
+//! `dump`: exports a keyspace as JSON, files, hashes or key names.
 
-use crate::cli::Dump;
-use crate::commands::progress::{Progress, Tally};
-use crate::commands::scan::{Wanted, Whole};
-use crate::commands::tree;
+use crate::args::Dump;
+use crate::args::format::Format;
+use crate::commands::bulk::tree;
+use crate::commands::data::scan::{Wanted, Whole};
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::format::Format;
+use crate::output::progress::{Progress, Tally};
 use crate::{context, key, output, value};
 use bytes::Bytes;
 use proto::v1::ScanItem;
@@ -17,7 +17,7 @@ use serde::Serialize;
 
 /// One value, as `load` reads it. Siblings are lines of the same key and context.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(super) struct Line {
+pub(crate) struct Line {
     key_b64: String,
     value_b64: String,
     context: String,
@@ -110,7 +110,7 @@ impl Dumper<'_> {
         }
         if let Some(folder) = &self.args.tree {
             let [only] = item.siblings.as_slice() else {
-                return Err(crate::commands::get::several(
+                return Err(crate::commands::data::get::several(
                     &item.key,
                     &item.siblings,
                     &format!("kvctl get {} --sibling all --out-dir DIR", key::typed(&item.key)),

@@ -1,5 +1,6 @@
-//! `load`: stores many values, from JSON, a table or the files below a directory.
+//! `load`: imports values from JSON, a table or a directory tree.
 
+mod batcher;
 mod expiry;
 mod item;
 mod json;
@@ -7,20 +8,20 @@ mod puts;
 mod source;
 mod table;
 mod target;
-mod together;
 
-use crate::cli::{Integers, Load, OnConflict, WriteQuorum};
-use crate::commands::get::fetch;
-use crate::commands::progress::{Progress, Tally};
-use crate::commands::put::{Writing, current, send, strict};
-use crate::commands::tree::TreeFile;
+use super::tree::TreeFile;
+use crate::args::{Integers, Load, OnConflict, WriteQuorum};
+use crate::commands::data::get::fetch;
+use crate::commands::data::put::{Writing, current, send, strict};
 use crate::config::Settings;
 use crate::confirm::if_protected;
 use crate::connection::Connection;
 use crate::error::{Explained, Failure};
 use crate::exit::Exit;
+use crate::output::progress::{Progress, Tally};
 use crate::value::check_size;
 use crate::{counter, key, output, value};
+use batcher::{Batched, Batcher};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -32,12 +33,11 @@ use serde::Serialize;
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use target::Target;
-use together::{Batched, Together};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
-pub(super) use expiry::Expiry;
-pub(super) use item::{Item, Place, Value, Values};
-pub(super) use source::{Items, Source};
+pub(crate) use expiry::Expiry;
+pub(crate) use item::{Item, Place, Value, Values};
+pub(crate) use source::{Items, Source};
 
 /// Bytes of values in memory at a time; when they are used up, reading waits.
 const BUDGET_KIB: u32 = 256 * 1024;
@@ -62,7 +62,7 @@ type Loading = (Item, OwnedSemaphorePermit);
 
 /// A key that failed, as scripts read it.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(super) struct Unloaded {
+pub(crate) struct Unloaded {
     /// The name of the failure, such as `SIBLINGS`.
     error: &'static str,
     key: String,
@@ -105,7 +105,7 @@ struct Loader<'a> {
     how: &'a How,
     target: &'a Target,
     proof: Proof,
-    together: Together,
+    batcher: Batcher,
     alone: Semaphore,
 }
 
@@ -138,7 +138,7 @@ pub(crate) async fn run(
 }
 
 /// How values are stored.
-pub(super) struct How {
+pub(crate) struct How {
     /// Keys under way at a time.
     pub parallel: usize,
     pub on_conflict: OnConflict,
@@ -151,7 +151,7 @@ pub(super) struct How {
 impl How {
     /// Rejects quorum options that the keyspace cannot honour. The cluster checks only the keys
     /// that are written, and a restore must fail before it changes its first keyspace.
-    pub(super) fn check(&self, keyspace: &Keyspace) -> Result<(), Failure> {
+    pub(crate) fn check(&self, keyspace: &Keyspace) -> Result<(), Failure> {
         let (name, is_linearizable) = (&keyspace.name, keyspace.mode() == Mode::Linearizable);
         let w_max = keyspace.n;
         let failure = match self.quorum.w {
@@ -172,7 +172,7 @@ impl How {
 }
 
 /// Stores what a source has.
-pub(super) async fn store(
+pub(crate) async fn store(
     settings: &Settings,
     connection: &Connection,
     how: &How,
@@ -182,10 +182,10 @@ pub(super) async fn store(
     how.check(&target.keyspace)?;
     let w = how.quorum.w.unwrap_or(target.keyspace.w);
     let r = w.max(target.keyspace.r).min(target.keyspace.n);
-    let (together, asked) = Together::new();
+    let (batcher, asked) = Batcher::new();
     let alone = Semaphore::new(ALONE_MAX);
     let loader =
-        Loader { settings, connection, how, target, proof: Proof { r, w }, together, alone };
+        Loader { settings, connection, how, target, proof: Proof { r, w }, batcher, alone };
     let progress = Progress::new(settings, "load", total);
     tokio::select! {
         exit = loader.drain(read_ahead(items), progress) => exit,
@@ -441,7 +441,7 @@ impl Loader<'_> {
     }
 
     async fn read(&self, key: &Bytes) -> Result<(GetReply, bool), Failure> {
-        if let Some(outcome) = self.together.get(key).await
+        if let Some(outcome) = self.batcher.get(key).await
             && let Some(get_outcome::Outcome::Found(reply)) = outcome.outcome
         {
             reply.siblings.iter().try_for_each(|sibling| value::verify(key, sibling))?;
@@ -474,8 +474,8 @@ impl Loader<'_> {
             let (settings, quorum) = (self.settings, &self.how.quorum);
             let (value, request_id) = (value.clone(), request_id.clone());
             let what = (value.clone(), context.clone(), request_id.clone());
-            let together = together::request(settings, key, what, only_if, quorum);
-            let retry = match self.together.put(together, expiry).await {
+            let batcher = batcher::request(settings, key, what, only_if, quorum);
+            let retry = match self.batcher.put(batcher, expiry).await {
                 Batched::Done(put_outcome::Outcome::Stored(reply)) => return Ok(reply),
                 Batched::Done(put_outcome::Outcome::Failed(detail)) => {
                     let status = proto::error::status(&detail);

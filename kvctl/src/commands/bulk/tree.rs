@@ -1,4 +1,4 @@
-//! A directory as keys and values: the path below it is the key, the file's bytes the value.
+//! Maps a directory tree to keys (relative paths) and values (file contents).
 
 use crate::error::Failure;
 use std::ffi::OsStr;

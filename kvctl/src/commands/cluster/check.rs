@@ -1,19 +1,19 @@
-//! `check`: whether all is as it must be, for scripts.
+//! `check`: evaluates health rules and reports the result through the exit code.
 
 use super::ring;
 use super::safety;
-use crate::cli::Check;
-use crate::commands::{lag, nodes, now};
+use crate::args::Check;
+use crate::args::rule::Rule;
+use crate::args::units::counted;
+use crate::commands::cluster::{fresh_view, lag, nodes};
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
+use crate::output::table::{Cell, Table, Tone};
 use crate::output::{Answer, Envelope};
-use crate::patience::Patience;
-use crate::rule::Rule;
-use crate::table::{Cell, Table, Tone};
+use crate::poller::Poller;
 use crate::time::for_people;
-use crate::units::counted;
 use proto::v1::{ClusterView, Keyspace, Level, NodeSafety, NodeState, NodeView};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -28,7 +28,7 @@ struct Finding {
 }
 
 #[derive(Debug, JsonSchema, Serialize)]
-pub(super) struct Report {
+pub(crate) struct Report {
     ok: bool,
     rules: Vec<Finding>,
 }
@@ -53,28 +53,28 @@ pub(crate) async fn run(
     connection: &Connection,
     args: Check,
 ) -> Result<Exit, Failure> {
-    let mut patience = Patience::from_the_start(settings.wait_timeout);
+    let mut poller = Poller::from_the_start(settings.wait_timeout);
     loop {
         let facts = gather(connection, &args.require).await;
         let facts = match args.wait {
-            true => patience.bear(connection, facts).await?,
+            true => poller.bear(connection, facts).await?,
             false => Some(facts?),
         };
         let findings = facts.as_ref().map(|facts| judge_all(facts, &args.require)).transpose()?;
         let ok = findings.iter().flatten().all(|finding| finding.ok) && findings.is_some();
-        if !ok && args.wait && patience.pause().await {
+        if !ok && args.wait && poller.pause().await {
             continue;
         }
         return match (facts, findings) {
             (Some(facts), Some(findings)) => print(settings, &facts.view, findings),
             _ => Err(Failure::new(Exit::TimedOut, "WAIT_TIMED_OUT", "no node answers in time")
-                .why(patience.unanswered())),
+                .why(poller.unanswered())),
         };
     }
 }
 
 async fn gather(connection: &Connection, rules: &[Rule]) -> Result<Facts, Failure> {
-    let view = now::view(connection).await?;
+    let view = fresh_view::view(connection).await?;
     let needs = |wanted: fn(&Rule) -> bool| rules.iter().any(wanted);
     let safety = match needs(|rule| matches!(rule, Rule::SafeToStop(_))) {
         true => safety::of_nodes(connection).await?.nodes,
@@ -135,7 +135,7 @@ fn judge(facts: &Facts, rule: &Rule) -> Result<(bool, String), Failure> {
     }
     // All but these two say what is so with the nodes that are up.
     if !matches!(rule, Rule::RingAgreed | Rule::NoOps)
-        && let Some(doubt) = now::doubt(view)
+        && let Some(doubt) = fresh_view::doubt(view)
     {
         return Ok((false, doubt));
     }
@@ -284,7 +284,7 @@ fn print(settings: &Settings, view: &ClusterView, rules: Vec<Finding>) -> Result
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rule::parse_rule;
+    use crate::args::rule::parse_rule;
     use proto::v1::{Lag, OpSummary, Verdict};
 
     fn facts(node: NodeView) -> Facts {

@@ -1,11 +1,11 @@
-//! `debug bundle`: all that can be asked about a cluster, in one document to attach to a report.
+//! `debug bundle`: collects cluster diagnostics in one document for a bug report.
 
-use crate::cli::Cli;
-use crate::commands::http::Dial;
+use crate::args::Cli;
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
+use crate::http::Dial;
 use crate::output::{self, Envelope};
 use bytes::Bytes;
 use clap::Parser;
@@ -46,7 +46,7 @@ const QUESTION_MAX: Duration = Duration::from_secs(30);
 
 /// What was found, as scripts read it.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(super) struct Bundle {
+pub(crate) struct Bundle {
     answers: Vec<Told>,
     metrics: Vec<Metrics>,
 }

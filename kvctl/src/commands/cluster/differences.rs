@@ -1,11 +1,11 @@
-//! How a cluster is otherwise than it was, in words. Ages that only grow are no difference.
+//! Describes the changes between two cluster views, ignoring ages that merely increase.
 
 use super::nodes::{MEMBER, membership_name, state_name};
 use crate::keyspace::mode_name;
 use proto::v1::{ClusterView, Keyspace, Level, NodeState, NodeView, OpSummary, Verdict};
 
 /// A line for each difference.
-pub(super) fn between(before: &ClusterView, now: &ClusterView, ascii: bool) -> Vec<String> {
+pub(crate) fn between(before: &ClusterView, now: &ClusterView, ascii: bool) -> Vec<String> {
     let arrow = if ascii { "->" } else { "→" };
     let mut lines = Vec::new();
     let ring = |view: &ClusterView| view.layout.as_ref().map_or(0, |layout| layout.depth);
@@ -54,7 +54,7 @@ pub(super) fn between(before: &ClusterView, now: &ClusterView, ascii: bool) -> V
 }
 
 /// `DEGRADED  n2 down 12s: reads ok, writes ok`.
-pub(super) fn verdict(verdict: &Verdict) -> String {
+pub(crate) fn verdict(verdict: &Verdict) -> String {
     let level = match verdict.level() {
         Level::Ok => "OK",
         Level::Degraded => "DEGRADED",

@@ -1,17 +1,17 @@
-//! `events`: what happened lately, as the nodes saw it.
+//! `events`: lists the recent events that the nodes recorded.
 
-use crate::cli::Events;
+use crate::args::Events;
+use crate::args::format::Format;
 use crate::config::Settings;
 use crate::connection::{Connection, Kind, timed};
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::format::Format;
-use crate::natural;
+use crate::output::table::{Cell, Table, Tone};
 use crate::output::{self, Answer, Envelope, note, one_line};
-use crate::patience::Patience;
+use crate::poller::Poller;
 use crate::printable::printable;
-use crate::table::{Cell, Table, Tone};
 use crate::time::{now_ms, rfc3339};
+use proto::natural;
 use proto::v1::{Event, EventsReply, EventsRequest, Level};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -26,7 +26,7 @@ const TOGETHER_MS: u64 = 10_000;
 
 /// Something that happened, and who saw it.
 #[derive(Clone, Debug, PartialEq, Eq, JsonSchema, Serialize)]
-pub(super) struct Seen {
+pub(crate) struct Seen {
     /// When the first did, by its clock.
     at: String,
     #[serde(skip)]
@@ -36,7 +36,7 @@ pub(super) struct Seen {
     text: String,
 }
 
-pub(super) async fn run(
+pub(crate) async fn run(
     settings: &Settings,
     connection: &Connection,
     Events { follow, since, node }: Events,
@@ -57,11 +57,11 @@ pub(super) async fn run(
     }
     unasked.iter().for_each(|why| note(settings, &format!("not heard: {why}")));
     print_lines(settings, &seen)?;
-    let mut patience = Patience::new(None);
+    let mut poller = Poller::new(None);
     loop {
         tokio::time::sleep(EVERY).await;
         let answer = ask(connection, &node, last.since_ms()).await;
-        if let Some(reply) = patience.bear(connection, answer).await? {
+        if let Some(reply) = poller.bear(connection, answer).await? {
             print_lines(settings, &together(last.news(reply)))?;
         }
     }

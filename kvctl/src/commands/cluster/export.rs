@@ -1,22 +1,22 @@
-//! `ring export`: the whole layout, for programs that reckon with it, or as a picture.
+//! `ring export`: exports the layout as JSON or SVG.
 
-use super::keyspaces::KeyspaceJson;
-use super::{picture, ring};
+use super::{ring, ring_svg};
+use crate::args::format::Format;
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::format::Format;
-use crate::natural;
+use crate::keyspace::KeyspaceJson;
 use crate::output::{self, Envelope, print_json};
 use crate::value::hex;
+use proto::natural;
 use proto::v1::{LayoutView, Member};
 use schemars::JsonSchema;
 use serde::Serialize;
 
 /// A layout: who the members are, and which of them hold what.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(super) struct Layout {
+pub(crate) struct Layout {
     layout: String,
     parents: Vec<String>,
     /// There are 2^this partitions: a key's is the number that the first bits of its MD5 make.
@@ -46,12 +46,12 @@ struct Table {
     partitions: Vec<Vec<String>>,
 }
 
-pub(super) async fn run(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+pub(crate) async fn run(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
     let view = connection.view().await?;
     let layout = ring::layout(connection).await?;
     if settings.format == Format::Svg {
         let keyspace = ring::keyspace(&layout, &settings.keyspace)?;
-        let drawn = picture::of(&layout, keyspace, ring::table(&layout, keyspace.n)?)?;
+        let drawn = ring_svg::of(&layout, keyspace, ring::table(&layout, keyspace.n)?)?;
         return output::write(drawn.as_bytes()).map(|()| Exit::Ok);
     }
     let mut envelope = Envelope::of_view("kvctl.ring.export/v1", &view, exported(&layout)?);

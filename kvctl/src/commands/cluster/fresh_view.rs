@@ -1,5 +1,7 @@
-//! The cluster as it is now, for commands by whose answer somebody stops the next node: other views
-//! tell what was heard in the last seconds, and a node that died counts as up in them.
+//! Fetches a cluster view in which every node has just been probed.
+//!
+//! An ordinary view can be seconds old and show a dead node as up, which is unsafe for deciding
+//! whether to stop another node.
 
 use crate::connection::Connection;
 use crate::error::Failure;
@@ -11,7 +13,7 @@ const HEARD_WITHIN: Duration = Duration::from_millis(2500);
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 /// The cluster, every node asked. Who did not answer is `silent`.
-pub(super) async fn view(connection: &Connection) -> Result<ClusterView, Failure> {
+pub(crate) async fn view(connection: &Connection) -> Result<ClusterView, Failure> {
     let mut view = connection.view_now().await?;
     if view.asked {
         return Ok(view);
@@ -37,7 +39,7 @@ fn is_late(view: &ClusterView, node: &NodeView, since_ms: u64) -> bool {
 
 /// Which nodes count as up and are not there for long, or not any more: whoever judges by who is up
 /// would be wrong.
-pub(super) fn doubt(view: &ClusterView) -> Option<String> {
+pub(crate) fn doubt(view: &ClusterView) -> Option<String> {
     let up = view.nodes.iter().filter(|node| node.state() == NodeState::Up);
     let said = up.filter_map(|node| Some(format!("{} {}", node.name, goes(node)?)));
     let said: Vec<String> = said.collect();
@@ -45,7 +47,7 @@ pub(super) fn doubt(view: &ClusterView) -> Option<String> {
 }
 
 /// `does not answer: connection refused`, `is stopping`, if it is so.
-pub(super) fn goes(node: &NodeView) -> Option<String> {
+pub(crate) fn goes(node: &NodeView) -> Option<String> {
     match node.silent.as_str() {
         "" => {
             let is_stopping = node.stats.as_ref().is_some_and(|stats| stats.stopping);

@@ -1,4 +1,4 @@
-//! `ring history`: how the ring came to be as it is, from the operations that the cluster remembers.
+//! `ring history`: layout changes, reconstructed from the operations that the cluster retains.
 
 use super::op_calls;
 use super::op_view::{given_name, state_name};
@@ -7,8 +7,8 @@ use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
+use crate::output::table::Table;
 use crate::output::{Answer, Envelope};
-use crate::table::Table;
 use crate::time::rfc3339;
 use crate::value::hex;
 use proto::v1::{ClusterView, Op, OpsAction};
@@ -17,7 +17,7 @@ use serde::Serialize;
 
 /// One ring that there was, or is. What is not remembered of it is null.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(super) struct Past {
+pub(crate) struct Past {
     ring: String,
     layout: String,
     /// Whether it is the ring that the node asked goes by now.
@@ -33,7 +33,7 @@ pub(super) struct Past {
     lines: Vec<String>,
 }
 
-pub(super) async fn run(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+pub(crate) async fn run(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
     let ops = op_calls::ask(connection, OpsAction::List, "", None).await?.ops;
     let view = connection.view().await?;
     let rings = rings(&view, &ops);

@@ -1,14 +1,14 @@
-//! `hot`: which groups and keys take most of the nodes' requests.
+//! `hot`: lists the keys and key groups that receive the most requests.
 
+use super::fresh_view;
 use super::nodes::unknown;
-use super::now;
-use crate::cli;
+use crate::args;
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
+use crate::output::table::{Cell, Table, Tone};
 use crate::output::{Answer, Envelope};
-use crate::table::{Cell, Table, Tone};
 use crate::{key, value};
 use proto::v1::{HotGroup, NodeState, NodeStats, NodeView};
 use schemars::JsonSchema;
@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 
 /// What one node is asked for, as scripts read it.
 #[derive(Debug, PartialEq, JsonSchema, Serialize)]
-pub(super) struct Hottest {
+pub(crate) struct Hottest {
     node: String,
     keyspace: String,
     /// What the keys of the group begin with; null: it is a single key.
@@ -33,12 +33,12 @@ pub(super) struct Hottest {
     limits: bool,
 }
 
-pub(super) async fn run(
+pub(crate) async fn run(
     settings: &Settings,
     connection: &Connection,
-    args: cli::Hot,
+    args: args::Hot,
 ) -> Result<Exit, Failure> {
-    let mut view = now::view(connection).await?;
+    let mut view = fresh_view::view(connection).await?;
     if let Some(name) = &args.node {
         if !view.nodes.iter().any(|node| node.name == *name) {
             return Err(unknown(&view, name));

@@ -1,6 +1,6 @@
-//! How far behind, in words: what is not known is `?` and never 0.
+//! Formats replication lag. Unknown lag is shown as `?`, never as 0.
 
-use crate::table::{Cell, Tone};
+use crate::output::table::{Cell, Tone};
 use crate::time::for_people;
 use proto::v1::Lag;
 use std::time::Duration;

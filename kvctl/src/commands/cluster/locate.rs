@@ -1,21 +1,21 @@
-//! `locate`: token, partition and preference list of a key.
+//! `locate`: the token, partition and preference list of a key.
 
-use crate::cli::Locate;
-use crate::commands::nodes::{state_cell, state_name};
+use super::nodes::{state_cell, state_name};
+use crate::args::Locate;
 use crate::config::Settings;
 use crate::connection::{Connection, Kind, timed};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::key;
+use crate::output::table::Table;
 use crate::output::{Answer, Envelope};
-use crate::table::Table;
 use crate::value::{base64, hex};
 use proto::v1::{LocateReply, LocateRequest};
 use schemars::JsonSchema;
 use serde::Serialize;
 
 #[derive(Debug, JsonSchema, Serialize)]
-pub(super) struct Located {
+pub(crate) struct Located {
     key: String,
     key_b64: String,
     keyspace: String,

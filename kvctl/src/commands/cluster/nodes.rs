@@ -1,19 +1,19 @@
-//! `nodes list|show`: what one node knows of every node.
+//! `nodes list|show`: the state of each node, as seen by the connected node.
 
-use crate::cli::{NodeOrder, NodeStateFilter};
-use crate::commands::lag;
-use crate::commands::safety::SafeToStop;
+use super::safety::SafeToStop;
+use crate::args::{NodeOrder, NodeStateFilter};
+use crate::commands::cluster::lag;
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::natural;
+use crate::output::table::{Cell, Table, Tone};
 use crate::output::{Answer, Envelope};
 use crate::printable::printable;
-use crate::table::{Cell, Table, Tone};
 use crate::time::{for_people, rfc3339};
 use crate::value::{hex, size};
 use proto::histogram::{dense, quantile};
+use proto::natural;
 use proto::v1::{ClusterView, Histogram, Membership, NodeState, NodeStats, NodeView, SeenBy};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -644,7 +644,7 @@ impl Stats {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::Global;
+    use crate::args::Global;
 
     fn settings() -> Settings {
         let flags = Global { ascii: true, ..Global::default() };

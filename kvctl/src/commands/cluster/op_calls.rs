@@ -1,13 +1,13 @@
-//! Calls about operations: asking for them, and steering them.
+//! Admin calls that list and control operations.
 
 use crate::connection::{Connection, Kind, timed};
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::natural;
+use proto::natural;
 use proto::v1::{Op, OpsAction, OpsReply, OpsRequest};
 
 /// Asks for operations, or steers them; an empty name is all of them.
-pub(super) async fn ask(
+pub(crate) async fn ask(
     connection: &Connection,
     action: OpsAction,
     op: &str,
@@ -31,12 +31,12 @@ pub(super) async fn ask(
 }
 
 /// The operation of this id or name.
-pub(super) async fn one(connection: &Connection, op: &str) -> Result<Op, Failure> {
+pub(crate) async fn one(connection: &Connection, op: &str) -> Result<Op, Failure> {
     first(ask(connection, OpsAction::List, op, None).await?, op)
 }
 
 /// The same, if there is one.
-pub(super) async fn find(connection: &Connection, op: &str) -> Result<Option<Op>, Failure> {
+pub(crate) async fn find(connection: &Connection, op: &str) -> Result<Option<Op>, Failure> {
     match one(connection, op).await {
         Ok(op) => Ok(Some(op)),
         Err(failure) if failure.code() == "OP_UNKNOWN" => Ok(None),
@@ -45,7 +45,7 @@ pub(super) async fn find(connection: &Connection, op: &str) -> Result<Option<Op>
 }
 
 /// The one operation of an answer.
-pub(super) fn first(reply: OpsReply, op: &str) -> Result<Op, Failure> {
+pub(crate) fn first(reply: OpsReply, op: &str) -> Result<Op, Failure> {
     reply.ops.into_iter().next().ok_or_else(|| {
         let what = format!("there is no operation {op}");
         Failure::new(Exit::NotFound, "OP_UNKNOWN", what).advice("kvctl ops list")

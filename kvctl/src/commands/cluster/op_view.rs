@@ -1,11 +1,11 @@
-//! An operation in words: how far, how fast, what is stuck and why.
+//! Formats the progress, rate and stalled transfers of an operation.
 
-use crate::commands::nodes::percent;
+use super::nodes::percent;
+use crate::args::units::{counted, of_bytes};
 use crate::config::Settings;
+use crate::output::table::{Cell, Table, Tone};
 use crate::printable::printable;
-use crate::table::{Cell, Table, Tone};
 use crate::time::{for_people, rfc3339};
-use crate::units::{counted, of_bytes};
 use crate::value::size;
 use proto::op::{is_over, progress, stuck_count};
 use proto::v1::{MoveNode, MovePair, Moving, Op, OpState, Stuck};
@@ -14,7 +14,7 @@ use serde::Serialize;
 use std::time::Duration;
 
 /// How names begin that kvctl makes up.
-pub(super) const MADE_UP: &str = "kvctl-";
+pub(crate) const MADE_UP: &str = "kvctl-";
 
 /// An operation, as scripts read it.
 #[derive(Debug, JsonSchema, Serialize)]
@@ -189,7 +189,7 @@ impl NodeJson {
 }
 
 /// A state as scripts read it.
-pub(super) fn state_name(state: OpState) -> &'static str {
+pub(crate) fn state_name(state: OpState) -> &'static str {
     match state {
         OpState::Running => "running",
         OpState::Paused => "paused",
@@ -200,12 +200,12 @@ pub(super) fn state_name(state: OpState) -> &'static str {
 }
 
 /// How far it is, in whole percent.
-pub(super) fn progress_percent(op: &Op) -> u64 {
+pub(crate) fn progress_percent(op: &Op) -> u64 {
     (progress(op) * 100.0) as u64
 }
 
 /// Copies, bytes, rate and what is left, for a bar: `48/77 copies  57.1/91.6 GiB  58.0 MiB/s`.
-pub(super) fn amounts(op: &Op) -> String {
+pub(crate) fn amounts(op: &Op) -> String {
     let mut parts = Vec::new();
     if op.copies_total > 0 {
         parts.push(format!("{}/{} copies", op.copies_done, op.copies_total));
@@ -227,7 +227,7 @@ pub(super) fn amounts(op: &Op) -> String {
 }
 
 /// A dated line's words: `op-7f3a 62% 48/77 57.1/91.6GiB 58.0MiB/s eta=10m05s stuck=1`.
-pub(super) fn line(op: &Op) -> String {
+pub(crate) fn line(op: &Op) -> String {
     let mut text = format!("{} {}%", op.id, progress_percent(op));
     if op.copies_total > 0 {
         let bytes = of_bytes(op.bytes_done, op.bytes_total);
@@ -248,7 +248,7 @@ pub(super) fn line(op: &Op) -> String {
 }
 
 /// `default #30 n12→n15 sync: disk queue full, for 1m40s, and 2 partitions more`.
-pub(super) fn stuck_words(settings: &Settings, stuck: &Stuck, now_ms: u64) -> String {
+pub(crate) fn stuck_words(settings: &Settings, stuck: &Stuck, now_ms: u64) -> String {
     let arrow = if settings.ascii { "->" } else { "→" };
     let who = match stuck.from.as_str() {
         "" => stuck.node.clone(),
@@ -272,7 +272,7 @@ pub(super) fn stuck_words(settings: &Settings, stuck: &Stuck, now_ms: u64) -> St
 }
 
 /// Everything that keeps an operation from getting on, a line each; one line if nobody knows.
-pub(super) fn obstacles(settings: &Settings, op: &Op, now_ms: u64) -> Vec<String> {
+pub(crate) fn obstacles(settings: &Settings, op: &Op, now_ms: u64) -> Vec<String> {
     let arrow = if settings.ascii { "->" } else { "→" };
     let mut lines: Vec<String> =
         op.stuck.iter().map(|stuck| stuck_words(settings, stuck, now_ms)).collect();
@@ -294,12 +294,12 @@ pub(super) fn obstacles(settings: &Settings, op: &Op, now_ms: u64) -> Vec<String
 }
 
 /// Why a paused operation does not get on.
-pub(super) fn paused(op: &Op) -> String {
+pub(crate) fn paused(op: &Op) -> String {
     format!("it is paused; to resume it: kvctl ops resume {}", op.id)
 }
 
 /// One operation above its table of pairs.
-pub(super) fn heading(settings: &Settings, op: &Op, now_ms: u64) -> String {
+pub(crate) fn heading(settings: &Settings, op: &Op, now_ms: u64) -> String {
     let until = if op.ended_at_ms > 0 { op.ended_at_ms } else { now_ms };
     let age = for_people(Duration::from_millis(until.saturating_sub(op.at_ms)));
     let mut head = format!("{}  {} {age}", op.id, described(op));
@@ -334,7 +334,7 @@ pub(super) fn heading(settings: &Settings, op: &Op, now_ms: u64) -> String {
 }
 
 /// The name somebody gave it. Who does not get one made up, which says nothing to anybody.
-pub(super) fn given_name(op: &Op) -> Option<&str> {
+pub(crate) fn given_name(op: &Op) -> Option<&str> {
     let made_up = op.op_id.is_empty() || op.op_id.starts_with(MADE_UP);
     (!made_up).then_some(op.op_id.as_str())
 }
@@ -349,7 +349,7 @@ fn described(op: &Op) -> &'static str {
 }
 
 /// Who gives whom how much.
-pub(super) fn pairs(settings: &Settings, op: &Op) -> Table {
+pub(crate) fn pairs(settings: &Settings, op: &Op) -> Table {
     let mut table = Table::new(&["FROM", "TO", "COPIES", "DATA", "RATE", "ETA", "STATE"])
         .sparing(&["RATE", "DATA", "ETA"]);
     for pair in &op.pairs {
@@ -383,15 +383,15 @@ fn pair_state(settings: &Settings, pair: &MovePair) -> Cell {
 }
 
 /// `#77 copying 68%`.
-pub(super) fn moving_words(moving: &Moving) -> String {
+pub(crate) fn moving_words(moving: &Moving) -> String {
     let percent = moving.progress_ratio * 100.0;
     format!("#{} {} {percent:.0}%", moving.partition, moving.state)
 }
 
 #[cfg(test)]
-pub(super) mod tests {
-    use super::*;
-    use crate::cli::Global;
+pub(crate) mod tests {
+    use crate::args::Global;
+    use crate::commands::*;
     use proto::v1::LayoutRef;
 
     /// Half of a node's copies are there, and one does not come.

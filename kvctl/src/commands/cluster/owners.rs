@@ -1,9 +1,9 @@
-//! Who owns how much of the ring: `ring show --by node|zone`.
+//! `ring show --by node|zone`: ring ownership per node or zone.
 
-use crate::commands::nodes::{deviation_cell, node_state_cell, percent, state_cell};
+use super::nodes::{deviation_cell, node_state_cell, percent, state_cell};
 use crate::config::Settings;
-use crate::natural;
-use crate::table::Table;
+use crate::output::table::Table;
+use proto::natural;
 use proto::v1::{self, ClusterView, Keyspace, LayoutView, NodeState};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 /// What one node owns.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(super) struct Owner {
+pub(crate) struct Owner {
     pub node: String,
     zone: String,
     weight: u32,
@@ -25,7 +25,7 @@ pub(super) struct Owner {
 
 /// What the nodes of a zone own together.
 #[derive(Debug, JsonSchema, PartialEq, Serialize)]
-pub(super) struct Zone {
+pub(crate) struct Zone {
     pub zone: String,
     nodes: Vec<String>,
     weight: u32,
@@ -36,7 +36,7 @@ pub(super) struct Zone {
 }
 
 /// What each node owns of the table of a keyspace.
-pub(super) fn owners(
+pub(crate) fn owners(
     view: &ClusterView,
     layout: &LayoutView,
     table: &v1::Table,
@@ -75,7 +75,7 @@ fn default_n(view: &ClusterView) -> u32 {
 }
 
 /// The same by zone.
-pub(super) fn zones(owners: &[Owner]) -> Vec<Zone> {
+pub(crate) fn zones(owners: &[Owner]) -> Vec<Zone> {
     let mut zones: BTreeMap<&str, Zone> = BTreeMap::new();
     for owner in owners {
         let zone = zones.entry(&owner.zone).or_insert_with(|| Zone {
@@ -99,7 +99,7 @@ pub(super) fn zones(owners: &[Owner]) -> Vec<Zone> {
     zones
 }
 
-pub(super) fn node_table(settings: &Settings, view: &ClusterView, owners: &[Owner]) -> Table {
+pub(crate) fn node_table(settings: &Settings, view: &ClusterView, owners: &[Owner]) -> Table {
     let mut table =
         Table::new(&["NODE", "ZONE", "WEIGHT", "STATE", "COPIES", "FIRST", "SHARE", "FAIR", "DEV"])
             .sparing(&["FIRST", "FAIR", "WEIGHT", "ZONE", "COPIES"]);
@@ -124,7 +124,7 @@ pub(super) fn node_table(settings: &Settings, view: &ClusterView, owners: &[Owne
     table
 }
 
-pub(super) fn zone_table(settings: &Settings, zones: &[Zone]) -> Table {
+pub(crate) fn zone_table(settings: &Settings, zones: &[Zone]) -> Table {
     let mut table =
         Table::new(&["ZONE", "WEIGHT", "COPIES", "FIRST", "SHARE", "FAIR", "DEV", "NODES"])
             .sparing(&["FIRST", "NODES", "FAIR", "WEIGHT"]);

@@ -1,18 +1,19 @@
-//! `ring show`: who holds what, how much of it is live, and how far behind.
+//! `ring show`: the replicas of each partition, with their liveness and lag.
 
-use crate::cli::RingRows;
-use crate::commands::lag;
-use crate::commands::nodes::state_name;
-use crate::commands::owners::{self, Owner, Zone};
-use crate::commands::status::cluster_line;
+use super::nodes::state_name;
+use super::owners::{Owner, Zone};
+use super::status::cluster_line;
+use crate::args::RingRows;
+use crate::commands::cluster::lag;
+use crate::commands::cluster::owners;
 use crate::config::Settings;
 use crate::connection::{Connection, Kind, timed};
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::natural;
+use crate::output::table::{Cell, Table, Tone};
 use crate::output::{Answer, Envelope};
-use crate::table::{Cell, Table, Tone};
 use crate::value::hex;
+use proto::natural;
 use proto::v1::{
     self, ClusterView, GetLayoutRequest, GetPartitionsRequest, Keyspace, LayoutView, NodeState,
     PartitionView, PartitionsReply, ReplicaView,
@@ -25,7 +26,7 @@ const STRIP_CELLS: usize = 128;
 const STRIP_ROW: usize = 64;
 
 #[derive(Debug, JsonSchema, Serialize)]
-pub(super) struct Ring {
+pub(crate) struct Ring {
     layout: String,
     parents: Vec<String>,
     partition_bits: u32,
@@ -108,7 +109,7 @@ pub(crate) async fn show(
 }
 
 /// The whole layout.
-pub(super) async fn layout(connection: &Connection) -> Result<LayoutView, Failure> {
+pub(crate) async fn layout(connection: &Connection) -> Result<LayoutView, Failure> {
     connection
         .call("reading the layout", Kind::Read, |client, budget| {
             let request = timed(GetLayoutRequest {}, budget);
@@ -118,7 +119,7 @@ pub(super) async fn layout(connection: &Connection) -> Result<LayoutView, Failur
 }
 
 /// Every partition of a keyspace, or only those a node holds a copy of.
-pub(super) async fn partitions(
+pub(crate) async fn partitions(
     connection: &Connection,
     keyspace: &str,
     node: Option<&str>,
@@ -136,7 +137,7 @@ pub(super) async fn partitions(
 }
 
 /// The replicas of every partition, row by row, as a keyspace has them.
-pub(super) fn table(layout: &LayoutView, n: u32) -> Result<&v1::Table, Failure> {
+pub(crate) fn table(layout: &LayoutView, n: u32) -> Result<&v1::Table, Failure> {
     let bits = layout.partition_bits;
     let rows = 1_usize.checked_shl(bits).filter(|_| (1..=20).contains(&bits));
     let is_sound = |table: &&v1::Table| {
@@ -189,7 +190,7 @@ impl Replica {
     }
 }
 
-pub(super) fn keyspace<'a>(layout: &'a LayoutView, name: &str) -> Result<&'a Keyspace, Failure> {
+pub(crate) fn keyspace<'a>(layout: &'a LayoutView, name: &str) -> Result<&'a Keyspace, Failure> {
     let found = layout.keyspaces.iter().find(|keyspace| keyspace.name == name);
     found.ok_or_else(|| {
         let known: Vec<&str> = layout.keyspaces.iter().map(|k| k.name.as_str()).collect();
@@ -324,7 +325,7 @@ fn oldest_check(seen: &PartitionView) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::Global;
+    use crate::args::Global;
     use proto::token::Token;
     use proto::v1::{LayoutRef, Member};
 

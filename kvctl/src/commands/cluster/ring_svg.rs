@@ -1,8 +1,8 @@
-//! A drawing of the ring: a band for each replica, the first outermost, coloured by who holds it.
+//! Draws the ring as SVG, with one band per replica (the first outermost), coloured by owner.
 
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::natural;
+use proto::natural;
 use proto::v1::{Keyspace, LayoutView, Table};
 use std::f64::consts::TAU;
 use std::fmt::Write;
@@ -20,7 +20,7 @@ const LIST_X: f64 = 660.0;
 const LIST_LINE: f64 = 22.0;
 
 /// The ring as an SVG document.
-pub(super) fn of(
+pub(crate) fn of(
     layout: &LayoutView,
     keyspace: &Keyspace,
     table: &Table,

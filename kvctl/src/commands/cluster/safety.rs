@@ -1,11 +1,11 @@
-//! What would become of requests if a node stopped, or with another N, R, W.
+//! Queries how stopping a node, or changing N, R or W, would affect requests.
 
-use crate::cli::{ModeArg, QuorumFlags};
+use crate::args::units::counted;
+use crate::args::{ModeArg, QuorumFlags};
 use crate::connection::{Connection, Kind, timed};
 use crate::error::Failure;
 use crate::keyspace::mode_name;
-use crate::table::{Cell, Tone};
-use crate::units::counted;
+use crate::output::table::{Cell, Tone};
 use proto::v1::{ClusterView, GetSafetyRequest, Mode, NodeSafety, QuorumMeaning, SafetyReply};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -30,7 +30,7 @@ impl SafeToStop {
 
 /// What a keyspace's quorum means, as scripts read it.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(super) struct Meaning {
+pub(crate) struct Meaning {
     n: u32,
     r: u32,
     w: u32,
@@ -45,7 +45,7 @@ pub(super) struct Meaning {
 }
 
 impl Meaning {
-    pub(super) fn of(meaning: &QuorumMeaning, partitions: u32) -> Self {
+    pub(crate) fn of(meaning: &QuorumMeaning, partitions: u32) -> Self {
         Self {
             n: meaning.n,
             r: meaning.r,
@@ -62,12 +62,12 @@ impl Meaning {
 }
 
 /// Asks which nodes may be stopped.
-pub(super) async fn of_nodes(connection: &Connection) -> Result<SafetyReply, Failure> {
+pub(crate) async fn of_nodes(connection: &Connection) -> Result<SafetyReply, Failure> {
     ask(connection, GetSafetyRequest::default()).await
 }
 
 /// Asks what a keyspace's quorum means now, and what another would.
-pub(super) async fn of_quorum(
+pub(crate) async fn of_quorum(
     connection: &Connection,
     keyspace: &str,
     QuorumFlags { n, r, w, mode }: QuorumFlags,
@@ -77,7 +77,7 @@ pub(super) async fn of_quorum(
 }
 
 /// The same with the cluster that it is of.
-pub(super) async fn asked(
+pub(crate) async fn asked(
     connection: &Connection,
     keyspace: &str,
     flags: QuorumFlags,
@@ -96,7 +96,7 @@ async fn ask(connection: &Connection, request: GetSafetyRequest) -> Result<Safet
 }
 
 /// A mode as the contract has it.
-pub(super) fn mode_of(mode: ModeArg) -> Mode {
+pub(crate) fn mode_of(mode: ModeArg) -> Mode {
     match mode {
         ModeArg::Sloppy => Mode::Sloppy,
         ModeArg::Strict => Mode::Strict,
@@ -105,7 +105,7 @@ pub(super) fn mode_of(mode: ModeArg) -> Mode {
 }
 
 /// Whether a node may be stopped, in words.
-pub(super) fn words(safety: &NodeSafety) -> String {
+pub(crate) fn words(safety: &NodeSafety) -> String {
     match safety {
         NodeSafety { down: true, .. } => "-".to_owned(),
         NodeSafety { safe: true, .. } => "yes".to_owned(),
@@ -116,7 +116,7 @@ pub(super) fn words(safety: &NodeSafety) -> String {
 }
 
 /// The same in a column; `?` if it was not told.
-pub(super) fn cell(safety: Option<&NodeSafety>) -> Cell {
+pub(crate) fn cell(safety: Option<&NodeSafety>) -> Cell {
     match safety {
         None => "?".into(),
         Some(safety) if safety.safe || safety.down => words(safety).into(),

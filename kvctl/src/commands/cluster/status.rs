@@ -1,17 +1,18 @@
-//! `status`: how the cluster is, in a few lines. It reports, it does not judge.
+//! `status`: a short summary of the cluster. Use `check` to evaluate its health in scripts.
 
+use super::nodes::{Node, disagreements, table};
+use super::op_view::{StuckJson, stuck_words};
+use super::safety::SafeToStop;
 use crate::advice;
-use crate::commands::keyspaces;
-use crate::commands::nodes::{Node, disagreements, table};
-use crate::commands::op_view::{StuckJson, stuck_words};
-use crate::commands::safety::{self, SafeToStop};
+use crate::commands::cluster::safety;
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
+use crate::keyspace::KeyspaceJson;
+use crate::output::table::{Table, Tone};
 use crate::output::{self, Answer, Envelope};
 use crate::printable::printable;
-use crate::table::{Table, Tone};
 use crate::time::rfc3339;
 use crate::value::hex;
 use proto::op::summary_progress;
@@ -20,13 +21,13 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 #[derive(Debug, JsonSchema, Serialize)]
-pub(super) struct Status {
+pub(crate) struct Status {
     verdict: VerdictJson,
     nodes_up: usize,
     layout_agreed: u32,
     version: String,
     nodes: Vec<Node>,
-    keyspaces: Vec<keyspaces::KeyspaceJson>,
+    keyspaces: Vec<KeyspaceJson>,
     ops: Vec<OpJson>,
 }
 
@@ -62,7 +63,7 @@ pub(crate) async fn run(settings: &Settings, connection: &Connection) -> Result<
 }
 
 /// The answer for a view, in the form that is wanted.
-pub(super) async fn text(
+pub(crate) async fn text(
     settings: &Settings,
     connection: &Connection,
     view: &ClusterView,
@@ -92,7 +93,7 @@ fn status(view: &ClusterView, safety: &[NodeSafety]) -> Status {
         layout_agreed: view.layout_agreed,
         version: view.version.clone(),
         nodes: view.nodes.iter().map(node).collect(),
-        keyspaces: view.keyspaces.iter().map(keyspaces::KeyspaceJson::of).collect(),
+        keyspaces: view.keyspaces.iter().map(KeyspaceJson::of).collect(),
         ops: view.ops.iter().map(OpJson::of).collect(),
         verdict: VerdictJson {
             level: level(verdict.level()).0,
@@ -216,7 +217,7 @@ fn level(level: Level) -> (&'static str, &'static str, &'static str, Tone) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::Global;
+    use crate::args::Global;
     use proto::v1::{LayoutRef, NodeView, Stuck};
 
     #[test]

@@ -1,14 +1,14 @@
-//! `ring views`: what every node says, of the ring and of the others.
+//! `ring views`: each node's view of the ring and of its peers.
 
+use super::fresh_view;
 use super::nodes::{node_state_cell, state_name};
-use super::now;
 use super::status::cluster_line;
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
+use crate::output::table::{Cell, Table, Tone};
 use crate::output::{Answer, Envelope};
-use crate::table::{Cell, Table, Tone};
 use crate::value::hex;
 use proto::v1::{ClusterView, NodeState, SeenBy};
 use schemars::JsonSchema;
@@ -16,7 +16,7 @@ use serde::Serialize;
 
 /// What one node says, as scripts read it. Null and empty: it was not heard.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(super) struct Opinion {
+pub(crate) struct Opinion {
     node: String,
     state: &'static str,
     ring: Option<String>,
@@ -29,8 +29,8 @@ pub(super) struct Opinion {
     unlinked: Vec<String>,
 }
 
-pub(super) async fn run(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
-    let view = now::view(connection).await?;
+pub(crate) async fn run(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+    let view = fresh_view::view(connection).await?;
     let opinions: Vec<Opinion> = view.nodes.iter().map(|node| opinion(&view, &node.name)).collect();
     let answer = Answer {
         heading: cluster_line(&view),

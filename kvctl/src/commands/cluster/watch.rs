@@ -1,15 +1,15 @@
-//! `status --watch`: the cluster as it goes on.
+//! `status --watch`: follows the cluster status.
 
 use super::{differences, status};
+use crate::args::format::Format;
 use crate::config::{Settings, Stream};
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::format::Format;
 use crate::output;
-use crate::patience::Patience;
+use crate::output::screen::Screen;
+use crate::poller::Poller;
 use crate::printable::printable;
-use crate::screen::Screen;
 use crate::time::{for_people, rfc3339};
 use proto::v1::ClusterView;
 use std::io;
@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use terminal_size::{Height, Width, terminal_size_of};
 
 /// Shows the cluster until nobody wants to see it, or it cannot be reached any more.
-pub(super) async fn status(
+pub(crate) async fn status(
     settings: &Settings,
     connection: &Connection,
     every: Duration,
@@ -30,13 +30,13 @@ pub(super) async fn status(
     };
     let settings = &Settings { format, ..settings.clone() };
     let is_drawn = format != Format::Jsonl && settings.stdout.columns.is_some();
-    let mut patience = Patience::new(None);
+    let mut poller = Poller::new(None);
     let (mut screen, mut drawn) = (Screen::default(), String::new());
     let mut before: Option<ClusterView> = None;
     let mut seen = Instant::now();
     loop {
         let answer = connection.view().await;
-        let view = patience.bear(connection, answer).await?;
+        let view = poller.bear(connection, answer).await?;
         match &view {
             Some(view) if is_drawn => {
                 (drawn, seen) = (frame(settings, connection, view).await?, Instant::now());
@@ -44,7 +44,7 @@ pub(super) async fn status(
             }
             Some(view) => report(settings, connection, before.as_ref(), view).await?,
             None if is_drawn => {
-                let (age, why) = (for_people(seen.elapsed()), patience.unanswered());
+                let (age, why) = (for_people(seen.elapsed()), poller.unanswered());
                 let late = format!("STALE {age}, no answer: {}\n", printable(why));
                 draw(&mut screen, &(late + &drawn))?;
             }

@@ -1,10 +1,10 @@
-//! `delete`: leaves a tombstone in place of what was seen. A missing key is success.
+//! `delete`: writes a tombstone. Deleting a missing key succeeds.
 
-use crate::cli::Delete;
-use crate::commands::get::not_found;
-use crate::commands::put::{
+use super::get::not_found;
+use super::put::{
     TRIES_MAX, condition, current, given_context, replaceable, report, request_id, strict,
 };
+use crate::args::Delete;
 use crate::config::Settings;
 use crate::connection::{Connection, Kind, server_ms, timed};
 use crate::error::Failure;
@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The answer where there was nothing to delete.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(super) struct Nothing {
+pub(crate) struct Nothing {
     schema: &'static str,
     key: String,
     key_b64: String,

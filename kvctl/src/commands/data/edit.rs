@@ -1,8 +1,8 @@
-//! `edit`: a value in an editor, and back with the context that was read.
+//! `edit`: opens a value in an editor and writes it back with the causal context that was read.
 
-use crate::cli::Edit;
-use crate::commands::get::fetch;
-use crate::commands::put::{Writing, as_long_as, report, send};
+use super::get::fetch;
+use super::put::{Writing, as_long_as, report, send};
+use crate::args::Edit;
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;

@@ -1,7 +1,7 @@
-//! `exists`: whether a key has a value, as an exit code.
+//! `exists`: reports through the exit code whether a key has a value.
 
-use crate::cli::Exists;
-use crate::commands::get::outline;
+use super::get::outline;
+use crate::args::Exists;
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
@@ -12,7 +12,7 @@ use serde::Serialize;
 
 /// Whether a key has a value.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(super) struct Answer {
+pub(crate) struct Answer {
     schema: &'static str,
     key: String,
     key_b64: String,

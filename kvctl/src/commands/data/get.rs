@@ -1,12 +1,13 @@
-//! `get`: the values of keys. One value is printed byte for byte; of several none is picked.
+//! `get`: reads keys. A single value is printed byte for byte. kvctl never chooses between
+//! siblings.
 
-use crate::cli::{Get, SiblingChoice};
-use crate::commands::quorum::{Quorum, explanation};
+use super::participants::{Quorum, explanation};
+use crate::args::format::Format;
+use crate::args::{Get, SiblingChoice};
 use crate::config::Settings;
 use crate::connection::{Connection, Kind, server_ms, timed};
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::format::Format;
 use crate::output;
 use crate::replica::Replica;
 use crate::time::{rfc3339, time_of_day};
@@ -20,7 +21,7 @@ use std::path::Path;
 
 /// A complete answer, as scripts read it.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(super) struct Answer {
+pub(crate) struct Answer {
     schema: &'static str,
     key: String,
     key_b64: String,

@@ -1,7 +1,7 @@
-//! `incr`: adds to the number that a key holds, and prints the sum.
+//! `incr`: increments a counter and prints the result.
 
-use crate::cli::Incr;
-use crate::commands::put::request_id;
+use super::put::request_id;
+use crate::args::Incr;
 use crate::config::Settings;
 use crate::connection::{Connection, Kind, server_ms, timed};
 use crate::error::Failure;
@@ -17,7 +17,7 @@ const TTL_LEVEL: u32 = 4;
 
 /// The sum, as scripts read it.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(super) struct Answer {
+pub(crate) struct Answer {
     schema: &'static str,
     key: String,
     key_b64: String,

@@ -1,13 +1,14 @@
-//! `ls`: keys with their values, as far as there is room; those of a group in order.
+//! `ls`: lists keys with a preview of their values. Keys in a key group are listed in order.
 
-use crate::cli::Ls;
-use crate::commands::scan::{self, Wanted};
+use super::scan::Wanted;
+use crate::args::Ls;
+use crate::commands::data::scan;
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
+use crate::output::table::Table;
 use crate::output::{Answer, Envelope};
-use crate::table::Table;
 use crate::time::rfc3339;
 use crate::{context, key, value};
 use proto::v1::{ScanItem, Sibling};
@@ -16,7 +17,7 @@ use serde::Serialize;
 
 /// A key, as scripts read it.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(super) struct Listed {
+pub(crate) struct Listed {
     key: String,
     key_b64: String,
     context: String,

@@ -1,7 +1,7 @@
-//! Who took part in a request, for scripts and people.
+//! Reports which replicas took part in a request.
 
+use crate::output::table::{Cell, Table, Tone};
 use crate::replica::Replica;
-use crate::table::{Cell, Table, Tone};
 use proto::v1::{self, ReplicaAnswer};
 use schemars::JsonSchema;
 use serde::Serialize;

@@ -1,8 +1,8 @@
-//! `put`: stores a value in place of what its writer has seen.
+//! `put`: stores a value, replacing the versions that its causal context covers.
 
-use crate::cli::{Causality, OneKey, Put, WriteQuorum};
-use crate::commands::get::{Dot, fetch, several, write_context};
-use crate::commands::quorum::{Quorum, explanation};
+use super::get::{Dot, fetch, several, write_context};
+use super::participants::{Quorum, explanation};
+use crate::args::{Causality, OneKey, Put, WriteQuorum};
 use crate::config::Settings;
 use crate::connection::{Connection, Kind, server_ms, timed};
 use crate::error::Failure;
@@ -17,11 +17,11 @@ use std::io::{self, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// What is there is looked at so often, at most, if others replace it each time.
-pub(super) const TRIES_MAX: u32 = 100;
+pub(crate) const TRIES_MAX: u32 = 100;
 
 /// What a put did, as scripts read it.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(super) struct Answer {
+pub(crate) struct Answer {
     schema: &'static str,
     key: String,
     key_b64: String,

@@ -1,8 +1,8 @@
-//! `resolve`: one value in place of several, picked or made by a command.
+//! `resolve`: replaces siblings with one value, either chosen or merged by an external command.
 
-use crate::cli::{Pick, Resolve};
-use crate::commands::get::{fetch, not_found, several};
-use crate::commands::put::{Writing, as_long_as, report, send};
+use super::get::{fetch, not_found, several};
+use super::put::{Writing, as_long_as, report, send};
+use crate::args::{Pick, Resolve};
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;

@@ -1,11 +1,11 @@
-//! A keyspace page by page, in the order that it lies in.
+//! Scans a keyspace page by page, in storage order.
 
 use crate::config::Settings;
 use crate::connection::{Connection, Kind, server_ms, timed};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::note;
-use crate::patience::Patience;
+use crate::poller::Poller;
 use bytes::Bytes;
 use proto::v1::{ScanItem, ScanReply, ScanRequest};
 use std::collections::BTreeSet;
@@ -17,7 +17,7 @@ const PAGE: usize = 1024;
 
 /// Which keys, and how many at a time.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Wanted {
+pub(crate) struct Wanted {
     pub prefix: Bytes,
     pub partition: Option<u32>,
     pub limit: u32,
@@ -33,7 +33,7 @@ pub(super) struct Wanted {
 }
 
 /// The page that begins behind `cursor`.
-pub(super) async fn page(
+pub(crate) async fn page(
     settings: &Settings,
     connection: &Connection,
     wanted: &Wanted,
@@ -64,7 +64,7 @@ pub(super) async fn page(
 }
 
 /// The first keys that have a value, from as many pages as it takes.
-pub(super) struct Found {
+pub(crate) struct Found {
     pub items: Vec<ScanItem>,
     /// Whether there are more.
     is_cut: bool,
@@ -73,7 +73,7 @@ pub(super) struct Found {
 }
 
 /// Finds up to `limit` keys.
-pub(super) async fn first(
+pub(crate) async fn first(
     settings: &Settings,
     connection: &Connection,
     mut wanted: Wanted,
@@ -100,7 +100,7 @@ pub(super) async fn first(
 
 impl Found {
     /// Says what the list may lack, once it is printed.
-    pub(super) fn conclude(self, settings: &Settings, limit: u32) -> Result<Exit, Failure> {
+    pub(crate) fn conclude(self, settings: &Settings, limit: u32) -> Result<Exit, Failure> {
         if self.is_cut {
             note(settings, &format!("there are more than {limit}: see --limit"));
         }
@@ -110,7 +110,7 @@ impl Found {
 
 /// Pages for who wants all there is: each from R replicas of every part of it. If these cannot be had,
 /// they are waited for until that was in vain once; after that those that are there have to do.
-pub(super) struct Whole<'a> {
+pub(crate) struct Whole<'a> {
     connection: &'a Connection,
     waits: AtomicBool,
     /// Replicas that some page had to do without; `None`: every page was complete.
@@ -118,24 +118,24 @@ pub(super) struct Whole<'a> {
 }
 
 impl<'a> Whole<'a> {
-    pub(super) fn new(connection: &'a Connection) -> Self {
+    pub(crate) fn new(connection: &'a Connection) -> Self {
         Self { connection, waits: AtomicBool::new(true), missing: Mutex::default() }
     }
 
     /// The page that begins behind `cursor`.
-    pub(super) async fn page(
+    pub(crate) async fn page(
         &self,
         settings: &Settings,
         wanted: &Wanted,
         cursor: &Bytes,
     ) -> Result<ScanReply, Failure> {
-        let mut patience = Patience::new(Some(settings.timeout));
+        let mut poller = Poller::new(Some(settings.timeout));
         loop {
             let waits = self.waits.load(Ordering::Relaxed);
             let wanted = Wanted { require_complete: waits, ..wanted.clone() };
             match page(settings, self.connection, &wanted, cursor).await {
                 Err(failure) if waits && failure.code() == "QUORUM_UNMET" => {
-                    if !patience.pause().await {
+                    if !poller.pause().await {
                         self.waits.store(false, Ordering::Relaxed);
                     }
                 }
@@ -151,26 +151,26 @@ impl<'a> Whole<'a> {
     }
 
     /// Notes that something could not be read, for want of these nodes.
-    pub(super) fn lacks(&self, nodes: impl IntoIterator<Item = String>) {
+    pub(crate) fn lacks(&self, nodes: impl IntoIterator<Item = String>) {
         if let Ok(mut missing) = self.missing.lock() {
             missing.get_or_insert_default().extend(nodes);
         }
     }
 
     /// Nodes that were missing, if anything may be.
-    pub(super) fn missing(&self) -> Option<Vec<String>> {
+    pub(crate) fn missing(&self) -> Option<Vec<String>> {
         let missing = self.missing.lock().map_or(None, |missing| missing.clone());
         missing.map(|nodes| nodes.into_iter().collect())
     }
 
     /// What is to be said of a copy, called `what`, that may lack something.
-    pub(super) fn incomplete(&self, what: &str) -> Option<Failure> {
+    pub(crate) fn incomplete(&self, what: &str) -> Option<Failure> {
         self.missing().map(|missing| incomplete(what, missing))
     }
 }
 
 /// What was read, called `what`, may lack something, since these nodes were missing.
-pub(super) fn incomplete(what: &str, missing: impl IntoIterator<Item = String>) -> Failure {
+pub(crate) fn incomplete(what: &str, missing: impl IntoIterator<Item = String>) -> Failure {
     let missing: Vec<String> = missing.into_iter().collect();
     let why = "fewer than R replicas answered for a part of it";
     Failure::new(Exit::Partial, "INCOMPLETE", format!("the {what} may lack keys or values"))

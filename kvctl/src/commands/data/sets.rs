@@ -1,28 +1,29 @@
-//! `sadd`, `srem`, `smembers`: a set is a group of keys, and each key in it is a member.
+//! `sadd`, `srem` and `smembers`. A set is a key group in which each key is a member.
 
 mod change;
 mod set;
 
-use crate::cli::{Sadd, Smembers, Srem};
-use crate::commands::scan::{self, Wanted};
+use super::scan::Wanted;
+use crate::args::format::Format;
+use crate::args::{Sadd, Smembers, Srem};
+use crate::commands::data::scan;
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::format::Format;
+use crate::output::table::Table;
 use crate::output::{self, Answer, Envelope};
-use crate::table::Table;
 use crate::{key, value};
 use change::{Change, What};
 use schemars::JsonSchema;
 use serde::Serialize;
 use set::Set;
 
-pub(super) use change::Changed;
+pub(crate) use change::Changed;
 
 /// A member, as scripts read it.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(super) struct Member {
+pub(crate) struct Member {
     member: String,
     member_b64: String,
 }

@@ -1,12 +1,13 @@
-//! `siblings list`: the keys that have several concurrent values.
+//! `siblings list`: lists the keys that have concurrent values.
 
-use crate::commands::scan::{self, Wanted};
+use super::scan::Wanted;
+use crate::commands::data::scan;
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
+use crate::output::table::Table;
 use crate::output::{Answer, Envelope, note};
-use crate::table::Table;
 use crate::time::rfc3339;
 use crate::{key, value};
 use bytes::Bytes;
@@ -20,7 +21,7 @@ const PAGE: u32 = 1024;
 
 /// A key with several values, as scripts read it.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(super) struct Conflict {
+pub(crate) struct Conflict {
     key: String,
     key_b64: String,
     values: usize,

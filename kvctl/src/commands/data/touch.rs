@@ -1,7 +1,7 @@
-//! `touch`: gives the value of a key another time to live.
+//! `touch`: changes the TTL of a value.
 
-use crate::cli::Touch;
-use crate::commands::put::report;
+use super::put::report;
+use crate::args::Touch;
 use crate::config::Settings;
 use crate::connection::{Connection, Kind, server_ms, timed};
 use crate::error::Failure;

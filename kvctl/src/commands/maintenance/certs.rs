@@ -1,14 +1,14 @@
-//! `certs list|reload`: what secures the nodes.
+//! `certs list|reload`: the nodes' TLS certificates.
 
 use super::jobs::{at, error};
 use crate::config::Settings;
 use crate::connection::{Connection, Kind, timed};
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::natural;
+use crate::output::table::{Cell, Table, Tone};
 use crate::output::{Answer, Envelope};
-use crate::table::{Cell, Table, Tone};
 use crate::time::now_ms;
+use proto::natural;
 use proto::tls::span;
 use proto::v1::{CertsReply, CertsRequest, CertsView};
 use schemars::JsonSchema;
@@ -19,7 +19,7 @@ const SOON_SECONDS: i64 = 14 * 86_400;
 
 /// One node's certificate, as scripts read it.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(super) struct CertJson {
+pub(crate) struct CertJson {
     node: String,
     tls: bool,
     subject: Option<String>,

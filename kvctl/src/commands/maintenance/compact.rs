@@ -1,8 +1,8 @@
-//! `compact start|status`: the nodes' files written anew without what is free in them.
+//! `compact start|status`: rewrites data files to reclaim free space.
 
 use super::jobs::{Job, Wanted, at, error};
 use crate::connection::timed;
-use crate::table::{Cell, Table, Tone};
+use crate::output::table::{Cell, Table, Tone};
 use crate::value::size;
 use proto::client::Client;
 use proto::v1::{CompactRequest, CompactView};
@@ -13,7 +13,7 @@ use tonic::{Response, Status};
 
 /// One node's compaction, as scripts read it.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(super) struct CompactJson {
+pub(crate) struct CompactJson {
     node: String,
     state: &'static str,
     started_at: Option<String>,

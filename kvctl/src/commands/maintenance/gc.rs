@@ -1,8 +1,8 @@
-//! `gc run|status`: the tombstones of deleted keys, and what keeps them.
+//! `gc run|status`: tombstone collection.
 
 use super::jobs::{Job, Wanted, age, at, error};
 use crate::connection::timed;
-use crate::table::{Cell, Table, Tone};
+use crate::output::table::{Cell, Table, Tone};
 use proto::client::Client;
 use proto::v1::{GcRequest, GcView};
 use schemars::JsonSchema;
@@ -12,7 +12,7 @@ use tonic::{Response, Status};
 
 /// One node's tombstones, as scripts read it.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(super) struct GcJson {
+pub(crate) struct GcJson {
     node: String,
     state: &'static str,
     started_at: Option<String>,

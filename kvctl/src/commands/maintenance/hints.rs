@@ -1,4 +1,4 @@
-//! `hints list|pause|resume|replay|drop`: what nodes keep for others that were down.
+//! `hints list|pause|resume|replay|drop`: manages hinted handoff.
 
 use crate::advice;
 use crate::config::Settings;
@@ -6,11 +6,11 @@ use crate::confirm::{assent, if_protected};
 use crate::connection::{Connection, Kind, timed};
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::natural;
+use crate::output::table::{Cell, Table, Tone};
 use crate::output::{Answer, Envelope};
-use crate::table::{Cell, Table, Tone};
 use crate::time::{for_people, now_ms, rfc3339};
 use crate::value::size;
+use proto::natural;
 use proto::v1::{HintAction, HintView, HintsReply, HintsRequest, NodeHints};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -18,7 +18,7 @@ use std::time::Duration;
 
 /// What one node keeps for another, as scripts read it.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(super) struct HintJson {
+pub(crate) struct HintJson {
     node: String,
     target: Option<String>,
     state: &'static str,

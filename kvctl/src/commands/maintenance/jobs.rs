@@ -1,15 +1,15 @@
-//! The commands of scrub, compact, repair and gc: nodes do the job in the background, one command starts
-//! it on every node or on one, and another says how it is going.
+//! The shared implementation of scrub, compact, repair and gc: start a background job on one node
+//! or all nodes, and report its status.
 
 use crate::config::Settings;
 use crate::connection::{Connection, Kind};
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::natural;
+use crate::output::table::Table;
 use crate::output::{Answer, Envelope};
-use crate::table::Table;
 use crate::time::{for_people, now_ms, rfc3339};
 use proto::client::Client;
+use proto::natural;
 use serde::Serialize;
 use std::future::Future;
 use std::time::Duration;
@@ -17,13 +17,13 @@ use tonic::{Response, Status};
 
 /// What is wanted of a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Wanted {
+pub(crate) enum Wanted {
     Start,
     Status,
 }
 
 /// What one node says of a job.
-pub(super) trait Job: Sized {
+pub(crate) trait Job: Sized {
     /// The same as scripts read it.
     type Json: Serialize;
 
@@ -52,7 +52,7 @@ pub(super) trait Job: Sized {
 }
 
 /// Does what is wanted and prints what each node says.
-pub(super) async fn run<J: Job>(
+pub(crate) async fn run<J: Job>(
     settings: &Settings,
     connection: &Connection,
     wanted: Wanted,
@@ -80,12 +80,12 @@ pub(super) async fn run<J: Job>(
 }
 
 /// A moment; none for 0.
-pub(super) fn at(unix_ms: u64) -> Option<String> {
+pub(crate) fn at(unix_ms: u64) -> Option<String> {
     (unix_ms > 0).then(|| rfc3339(unix_ms))
 }
 
 /// How long ago; `?` if that is not known.
-pub(super) fn age(unix_ms: u64, now_ms: u64) -> String {
+pub(crate) fn age(unix_ms: u64, now_ms: u64) -> String {
     match unix_ms {
         0 => "?".into(),
         at => format!("{} ago", for_people(Duration::from_millis(now_ms.saturating_sub(at)))),
@@ -93,7 +93,7 @@ pub(super) fn age(unix_ms: u64, now_ms: u64) -> String {
 }
 
 /// An error in words; none if there are none.
-pub(super) fn error(words: &str) -> Option<String> {
+pub(crate) fn error(words: &str) -> Option<String> {
     Some(words.to_owned()).filter(|words| !words.is_empty())
 }
 

@@ -1,10 +1,10 @@
-//! `repair start|status`: the rounds in which nodes compare their copies and make them equal.
+//! `repair start|status`: anti-entropy rounds.
 
 use super::jobs::{Job, Wanted, age, at, error};
 use crate::connection::timed;
-use crate::natural;
-use crate::table::{Cell, Table, Tone};
+use crate::output::table::{Cell, Table, Tone};
 use proto::client::Client;
+use proto::natural;
 use proto::v1::{PairView, RepairRequest, RepairView};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -13,7 +13,7 @@ use tonic::{Response, Status};
 
 /// One node and those it compares with, as scripts read it.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(super) struct RepairJson {
+pub(crate) struct RepairJson {
     node: String,
     pairs: Vec<PairJson>,
     error: Option<String>,

@@ -1,8 +1,8 @@
-//! `scrub start|status`: the walk that proves every record's checksum.
+//! `scrub start|status`: verifies the checksum of every record.
 
 use super::jobs::{Job, Wanted, at, error};
 use crate::connection::timed;
-use crate::table::{Cell, Table, Tone};
+use crate::output::table::{Cell, Table, Tone};
 use crate::value::size;
 use proto::client::Client;
 use proto::v1::{ScrubRequest, ScrubView};
@@ -13,7 +13,7 @@ use tonic::{Response, Status};
 
 /// One node's scrub, as scripts read it.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(super) struct ScrubJson {
+pub(crate) struct ScrubJson {
     node: String,
     state: &'static str,
     started_at: Option<String>,

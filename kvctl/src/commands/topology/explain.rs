@@ -1,20 +1,20 @@
-//! `quorum explain`: what N, R, W and the mode of a keyspace mean, in sentences.
+//! `quorum explain`: describes the guarantees of a keyspace's N, R, W and mode.
 
-use super::safety::{Meaning, asked};
-use crate::cli::QuorumFlags;
+use crate::args::QuorumFlags;
+use crate::commands::cluster::safety::{Meaning, asked};
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
+use crate::output::table::Table;
 use crate::output::{Answer, Envelope};
-use crate::table::Table;
 use proto::v1::{Mode, QuorumMeaning};
 use schemars::JsonSchema;
 use serde::Serialize;
 
 /// The meaning, as scripts read it.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(super) struct Explained {
+pub(crate) struct Explained {
     keyspace: String,
     sentences: Vec<Sentence>,
     meaning: Meaning,
@@ -27,7 +27,7 @@ struct Sentence {
     text: String,
 }
 
-pub(super) async fn run(
+pub(crate) async fn run(
     settings: &Settings,
     connection: &Connection,
     flags: QuorumFlags,

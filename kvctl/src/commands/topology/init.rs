@@ -1,8 +1,8 @@
-//! `cluster init`: makes a cluster of blank nodes.
+//! `cluster init`: creates a cluster from blank nodes.
 
-use crate::cli::{Init, Policy};
-use crate::commands::nodes::{Node, table};
-use crate::commands::status::cluster_line;
+use crate::args::{Init, Policy};
+use crate::commands::cluster::nodes::{Node, table};
+use crate::commands::cluster::status::cluster_line;
 use crate::config::Settings;
 use crate::confirm::{Question, confirm};
 use crate::connection::{Connection, Kind, sort_names, timed};
@@ -13,7 +13,7 @@ use crate::output::{Answer, Envelope};
 use proto::profile::with_port;
 use proto::v1::{InitClusterRequest, NewMember};
 
-pub(crate) async fn init(settings: &Settings, args: Init) -> Result<Exit, Failure> {
+pub(crate) async fn run(settings: &Settings, args: Init) -> Result<Exit, Failure> {
     let request = request(&args)?;
     confirm(settings, question(&args, &request)).await?;
     let mut settings = settings.clone();
@@ -56,7 +56,7 @@ fn request(args: &Init) -> Result<InitClusterRequest, Failure> {
 }
 
 /// Nodes to be, with their zones and weights.
-pub(super) fn members(
+pub(crate) fn members(
     named: &[(String, String)],
     zones: &[String],
     weights: &[u32],
@@ -107,7 +107,7 @@ fn question(args: &Init, request: &InitClusterRequest) -> Question {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::{Cli, Cluster, Command};
+    use crate::args::{Cli, Cluster, Command};
     use clap::Parser;
 
     fn requested(line: &str) -> Result<InitClusterRequest, Failure> {

@@ -1,88 +1,25 @@
-//! `keyspaces list|show|create|delete`: the named policies.
+//! `keyspaces list|show|create|delete`.
 
 use super::propose;
-use crate::cli::{Policy, Propose};
+use crate::args::{Policy, Propose};
 use crate::config::Settings;
 use crate::confirm::if_protected;
 use crate::connection::{Connection, Kind, timed};
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::keyspace::{compression_name, conflicts_name, mode_name, of_policy};
+use crate::keyspace::{
+    KeyspaceJson, compression_name, conflicts_name, limit, mode_name, of_policy,
+};
+use crate::output::table::{Cell, Table, Tone};
 use crate::output::{Answer, Envelope};
-use crate::table::{Cell, Table, Tone};
 use crate::time::for_people;
 use crate::value::size;
-use proto::VALUE_BYTES_MAX;
 use proto::v1::change::Change as Wanted;
 use proto::v1::{Conflicts, CreateKeyspaceRequest, Keyspace, KeyspaceView, Mode};
-use schemars::JsonSchema;
-use serde::Serialize;
 use std::time::Duration;
 
 /// Copies of a key where nothing else is said.
 const N: u32 = 3;
-
-/// A keyspace, as scripts read it. What is not known of a new one is null.
-#[derive(Debug, JsonSchema, Serialize)]
-pub(crate) struct KeyspaceJson {
-    name: String,
-    n: u32,
-    r: u32,
-    w: u32,
-    mode: &'static str,
-    value_bytes_max: String,
-    compression: &'static str,
-    conflicts: &'static str,
-    /// 0: for good.
-    ttl_ms: String,
-    /// 0: there is none.
-    ttl_max_ms: String,
-    /// The mark through which a key names its group.
-    group_by: Option<String>,
-    partitions: Option<u32>,
-    gets_fail: Option<u32>,
-    puts_fail: Option<u32>,
-    no_margin: Option<u32>,
-    /// Partitions whose replicas are too few for R or W, and that fallbacks serve.
-    by_fallbacks: Option<u32>,
-}
-
-impl KeyspaceJson {
-    /// A keyspace of the view.
-    pub(crate) fn of(view: &KeyspaceView) -> Self {
-        Self {
-            partitions: Some(view.partitions),
-            gets_fail: Some(view.gets_fail),
-            puts_fail: Some(view.puts_fail),
-            no_margin: Some(view.no_margin),
-            // A kvd that does not say how wide its margin is does not say this either.
-            by_fallbacks: view.margin.map(|_| view.by_fallbacks),
-            ..Self::of_policy(&view.keyspace.clone().unwrap_or_default())
-        }
-    }
-
-    /// One of which no more is known than what it was made with.
-    pub(crate) fn of_policy(keyspace: &Keyspace) -> Self {
-        Self {
-            name: keyspace.name.clone(),
-            n: keyspace.n,
-            r: keyspace.r,
-            w: keyspace.w,
-            mode: mode_name(keyspace.mode()),
-            value_bytes_max: limit(keyspace).to_string(),
-            compression: compression_name(keyspace.compression()),
-            conflicts: conflicts_name(keyspace.conflicts()),
-            ttl_ms: keyspace.ttl_ms.to_string(),
-            ttl_max_ms: keyspace.ttl_max_ms.to_string(),
-            group_by: Some(keyspace.group_by.clone()).filter(|mark| !mark.is_empty()),
-            partitions: None,
-            gets_fail: None,
-            puts_fail: None,
-            no_margin: None,
-            by_fallbacks: None,
-        }
-    }
-}
 
 pub(crate) async fn list(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
     let view = connection.view().await?;
@@ -148,7 +85,7 @@ pub(crate) async fn create(
 }
 
 /// Makes a keyspace as it is said. One that an earlier release made otherwise is a failure.
-pub(super) async fn make(
+pub(crate) async fn make(
     connection: &Connection,
     keyspace: &Keyspace,
 ) -> Result<Keyspace, Failure> {
@@ -187,13 +124,6 @@ pub(crate) async fn delete(
 
 fn name_of(view: &KeyspaceView) -> &str {
     view.keyspace.as_ref().map_or("", |keyspace| &keyspace.name)
-}
-
-fn limit(keyspace: &Keyspace) -> u32 {
-    match keyspace.value_bytes_max {
-        0 => VALUE_BYTES_MAX,
-        limit => limit,
-    }
 }
 
 fn policy_cells(keyspace: &Keyspace) -> Vec<Cell> {

@@ -1,21 +1,21 @@
-//! `nodes add|remove|replace|set|drain|undrain|wait` and `rebalance`: who belongs to the cluster,
-//! with what weight, and what each takes on.
+//! `nodes add|remove|replace|set|drain|undrain|wait` and `rebalance`: membership changes.
 
-use super::cluster::members;
-use super::{lag, nodes, now, propose, safety};
-use crate::cli::{
+use super::init::members;
+use super::propose;
+use crate::args::units::counted;
+use crate::args::{
     Add, Apply, Attributes, Drain, Rebalance, Remove, Replace, Set, WaitFor, WaitNode,
 };
+use crate::commands::cluster::{fresh_view, lag, nodes, safety};
 use crate::config::Settings;
 use crate::confirm::{Question, confirm};
 use crate::connection::{Connection, Kind, timed};
 use crate::error::Failure;
 use crate::exit::Exit;
+use crate::output::table::Table;
 use crate::output::{Answer, Envelope, note};
-use crate::patience::Patience;
-use crate::table::Table;
+use crate::poller::Poller;
 use crate::time::{for_people, now_ms, time_of_day};
-use crate::units::counted;
 use proto::profile::with_port;
 use proto::shell::quoted;
 use proto::v1::change::Change as Wanted;
@@ -32,7 +32,7 @@ const NOTE_EVERY: Duration = Duration::from_secs(10);
 
 /// What a drained node has left, as scripts read it.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(super) struct Drained {
+pub(crate) struct Drained {
     node: String,
     draining: bool,
     requests: u32,
@@ -40,7 +40,7 @@ pub(super) struct Drained {
 
 /// What was waited for, as scripts read it.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(super) struct Waited {
+pub(crate) struct Waited {
     node: String,
     #[serde(rename = "for")]
     target: &'static str,
@@ -152,9 +152,9 @@ pub(crate) async fn drain(
     };
     confirm(settings, question).await?;
     let mut requests = ask(connection, &args.node, true).await?.requests;
-    let mut patience = Patience::new(settings.wait_timeout);
+    let mut poller = Poller::new(settings.wait_timeout);
     while args.wait && requests > 0 {
-        if !patience.pause().await {
+        if !poller.pause().await {
             let count = counted(u64::from(requests), "request");
             let what = format!("{} still has {count} under way", args.node);
             return Err(Failure::new(Exit::TimedOut, "WAIT_TIMED_OUT", what)
@@ -162,7 +162,7 @@ pub(crate) async fn drain(
                 .advice(format!("kvctl nodes drain {} --wait --yes", quoted(&args.node))));
         }
         let reply = ask(connection, &args.node, true).await;
-        if let Some(reply) = patience.bear(connection, reply).await? {
+        if let Some(reply) = poller.bear(connection, reply).await? {
             requests = reply.requests;
         }
     }
@@ -221,12 +221,12 @@ pub(crate) async fn wait(
     args: WaitNode,
 ) -> Result<Exit, Failure> {
     let start = Instant::now();
-    let mut patience = Patience::from_the_start(settings.wait_timeout);
+    let mut poller = Poller::from_the_start(settings.wait_timeout);
     let mut noted = start;
     loop {
-        let view = now::view(connection).await;
+        let view = fresh_view::view(connection).await;
         let mut missing = "no node answers".to_owned();
-        if let Some(view) = patience.bear(connection, view).await? {
+        if let Some(view) = poller.bear(connection, view).await? {
             match lacks(&view, &args)? {
                 None => return print_waited(settings, &view, args, start.elapsed()),
                 Some(lacking) => missing = lacking,
@@ -239,7 +239,7 @@ pub(crate) async fn wait(
             noted = Instant::now();
             note(settings, &format!("{} {} {missing}", time_of_day(now_ms()), args.node));
         }
-        if !patience.pause().await {
+        if !poller.pause().await {
             let limit = for_people(settings.wait_timeout.unwrap_or_default());
             let what = format!("{} is not {} after {limit}", args.node, target_name(args.target));
             return Err(Failure::new(Exit::TimedOut, "WAIT_TIMED_OUT", what)
@@ -272,7 +272,7 @@ fn not_up(node: &NodeView) -> Option<String> {
     if node.state() != NodeState::Up {
         return Some(format!("is {}", nodes::state_name(node.state())));
     }
-    now::goes(node)
+    fresh_view::goes(node)
 }
 
 fn not_in_sync(view: &ClusterView, node: &NodeView) -> Option<String> {
@@ -288,7 +288,7 @@ fn not_in_sync(view: &ClusterView, node: &NodeView) -> Option<String> {
     }
     // Who does not answer may keep something for it, and who has no link to it can do without it no
     // other node.
-    if let Some(words) = now::doubt(view).or_else(|| unlinked(view, node)) {
+    if let Some(words) = fresh_view::doubt(view).or_else(|| unlinked(view, node)) {
         return Some(words);
     }
     match &node.lag {

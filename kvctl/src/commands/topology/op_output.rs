@@ -1,13 +1,13 @@
-//! Operations as a command's answer: one with its pairs, or a row for each.
+//! Prints one operation with its transfers, or a table of operations.
 
-use super::op_view::{self, OpJson};
+use crate::args::format::Format;
+use crate::args::units::of_bytes;
+use crate::commands::cluster::op_view::{self, OpJson};
 use crate::config::Settings;
 use crate::error::Failure;
-use crate::format::Format;
+use crate::output::table::{Cell, Table, Tone};
 use crate::output::{self, Answer, Envelope};
-use crate::table::{Cell, Table, Tone};
 use crate::time::{for_people, now_ms};
-use crate::units::of_bytes;
 use crate::value::size;
 use proto::op::{is_over, stuck_count};
 use proto::v1::{ClusterView, Op, OpState};
@@ -16,7 +16,7 @@ use std::time::Duration;
 const SCHEMA: &str = "kvctl.ops.show/v1";
 
 /// Prints one operation as the answer of the command.
-pub(super) fn print_one(settings: &Settings, view: &ClusterView, op: &Op) -> Result<(), Failure> {
+pub(crate) fn print_one(settings: &Settings, view: &ClusterView, op: &Op) -> Result<(), Failure> {
     if settings.format == Format::Tsv {
         return output::write(table(settings, std::slice::from_ref(op)).tsv().as_bytes());
     }
@@ -35,7 +35,7 @@ pub(super) fn print_one(settings: &Settings, view: &ClusterView, op: &Op) -> Res
 }
 
 /// Prints an operation that is not waited for: to people only what they need to find it again.
-pub(super) fn print_started(
+pub(crate) fn print_started(
     settings: &Settings,
     view: &ClusterView,
     op: &Op,
@@ -47,7 +47,7 @@ pub(super) fn print_started(
 }
 
 /// A row for each.
-pub(super) fn table(settings: &Settings, ops: &[Op]) -> Table {
+pub(crate) fn table(settings: &Settings, ops: &[Op]) -> Table {
     let mut table = Table::new(&[
         "OP", "STATE", "WHAT", "DONE", "COPIES", "DATA", "RATE", "ETA", "STUCK", "BY", "AGE",
         "+NAMED", "+CLOSED",

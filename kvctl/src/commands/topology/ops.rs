@@ -1,10 +1,10 @@
-//! `ops list|show|wait|pause|resume|throttle|cancel`: what is under way in the cluster.
+//! `ops list|show|wait|pause|resume|throttle|cancel`: inspects and controls operations.
 
-use super::op_answer::{print_one, table};
-use super::op_calls::{ask, first, one};
-use super::op_view::OpJson;
+use super::op_output::{print_one, table};
 use super::{propose, wait};
-use crate::cli::{self, Apply};
+use crate::args::{self, Apply};
+use crate::commands::cluster::op_calls::{ask, first, one};
+use crate::commands::cluster::op_view::OpJson;
 use crate::config::Settings;
 use crate::confirm::if_protected;
 use crate::connection::Connection;
@@ -17,24 +17,24 @@ use proto::v1::{OpState, OpsAction};
 pub(crate) async fn run(
     settings: &Settings,
     connection: &Connection,
-    command: cli::Ops,
+    command: args::Ops,
 ) -> Result<Exit, Failure> {
     match command {
-        cli::Ops::List => list(settings, connection).await,
-        cli::Ops::Show { op } => steer(settings, connection, OpsAction::List, &op, None).await,
-        cli::Ops::Wait { op, stall_timeout } => {
+        args::Ops::List => list(settings, connection).await,
+        args::Ops::Show { op } => steer(settings, connection, OpsAction::List, &op, None).await,
+        args::Ops::Wait { op, stall_timeout } => {
             let op = one(connection, &op).await?;
             let view = connection.view().await?;
             let ended = wait::follow(settings, connection, op, stall_timeout).await?;
             print_one(settings, &view, &ended)?;
             Ok(propose::exit_of(&ended))
         }
-        cli::Ops::Pause { op } => steer(settings, connection, OpsAction::Pause, &op, None).await,
-        cli::Ops::Resume { op } => steer(settings, connection, OpsAction::Resume, &op, None).await,
-        cli::Ops::Throttle { op, rate } => {
+        args::Ops::Pause { op } => steer(settings, connection, OpsAction::Pause, &op, None).await,
+        args::Ops::Resume { op } => steer(settings, connection, OpsAction::Resume, &op, None).await,
+        args::Ops::Throttle { op, rate } => {
             steer(settings, connection, OpsAction::Throttle, &op, Some(rate)).await
         }
-        cli::Ops::Cancel { op, apply } => cancel(settings, connection, op, apply).await,
+        args::Ops::Cancel { op, apply } => cancel(settings, connection, op, apply).await,
     }
 }
 

@@ -1,17 +1,18 @@
-//! `plan create|show|diff|apply|discard`: several changes as one, kept in a file.
+//! `plan create|show|diff|apply|discard`: combines several changes in a plan file.
 
-use super::{plan_view, propose, ring};
+use super::{plan_view, propose};
 use crate::advice;
+use crate::args::format::Format;
+use crate::args::{self, Apply, PlanSource};
 use crate::change::Change;
-use crate::cli::{self, Apply, PlanSource};
+use crate::commands::cluster::ring;
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::format::Format;
+use crate::output::table::Table;
 use crate::output::{Answer, ClusterName, Envelope, note};
 use crate::plan_file::{self, Kept, Plan, SCHEMA};
-use crate::table::Table;
 use crate::topology::{Difference, Topology};
 use proto::shell::quoted;
 use proto::v1::change::Change as Wanted;
@@ -22,7 +23,7 @@ use std::path::{Path, PathBuf};
 
 /// One way in which the cluster is not as declared.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(super) struct DifferenceJson {
+pub(crate) struct DifferenceJson {
     words: String,
     change: Option<Change>,
 }
@@ -30,14 +31,14 @@ pub(super) struct DifferenceJson {
 pub(crate) async fn run(
     settings: &Settings,
     connection: &Connection,
-    command: cli::Plan,
+    command: args::Plan,
 ) -> Result<Exit, Failure> {
     match command {
-        cli::Plan::Create { source, out } => create(settings, connection, source, out).await,
-        cli::Plan::Show { file } => show(settings, &file),
-        cli::Plan::Diff { file, exit_code } => diff(settings, connection, &file, exit_code).await,
-        cli::Plan::Apply { file, apply } => self::apply(settings, connection, &file, apply).await,
-        cli::Plan::Discard { file } => discard(settings, &file),
+        args::Plan::Create { source, out } => create(settings, connection, source, out).await,
+        args::Plan::Show { file } => show(settings, &file),
+        args::Plan::Diff { file, exit_code } => diff(settings, connection, &file, exit_code).await,
+        args::Plan::Apply { file, apply } => self::apply(settings, connection, &file, apply).await,
+        args::Plan::Discard { file } => discard(settings, &file),
     }
 }
 

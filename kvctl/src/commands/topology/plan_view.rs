@@ -1,15 +1,15 @@
-//! A plan as people and scripts read it, and how two plans differ.
+//! Prints plans and the differences between two plans.
 
-use crate::commands::nodes::percent;
+use crate::args::format::Format;
+use crate::args::units::counted;
+use crate::commands::cluster::nodes::percent;
 use crate::config::{Settings, Stream};
 use crate::error::Failure;
-use crate::format::Format;
+use crate::output::table::{Cell, Table, Tone};
 use crate::output::{self, Envelope, print_json};
 use crate::plan_file::{Node, Plan, SCHEMA};
 use crate::printable::printable;
-use crate::table::{Cell, Table, Tone};
 use crate::time::for_people;
-use crate::units::counted;
 use crate::value::size;
 use proto::v1::ClusterView;
 use std::collections::BTreeSet;
@@ -22,13 +22,13 @@ const NODES_SHOWN: usize = 12;
 const DATA_LOSS: &str = "data-loss";
 
 /// A plan in its envelope.
-pub(super) fn envelope<'a>(view: &ClusterView, plan: &'a Plan) -> Envelope<&'a Plan> {
+pub(crate) fn envelope<'a>(view: &ClusterView, plan: &'a Plan) -> Envelope<&'a Plan> {
     let ring = Some(plan.base.ring.clone());
     Envelope { ring, ..Envelope::of_view(SCHEMA, view, plan) }
 }
 
 /// Prints a plan as the answer of the command.
-pub(super) fn print(
+pub(crate) fn print(
     settings: &Settings,
     envelope: &Envelope<&Plan>,
     cluster: &str,
@@ -46,7 +46,7 @@ pub(super) fn print(
 }
 
 /// A plan for people.
-pub(super) fn text(settings: &Settings, plan: &Plan, cluster: &str, stream: Stream) -> String {
+pub(crate) fn text(settings: &Settings, plan: &Plan, cluster: &str, stream: Stream) -> String {
     let (cluster, ring) = (printable(cluster), printable(&plan.base.ring));
     if plan.lines.is_empty() {
         return format!(
@@ -76,7 +76,7 @@ pub(super) fn text(settings: &Settings, plan: &Plan, cluster: &str, stream: Stre
 }
 
 /// What applying another plan in place of one would do otherwise.
-pub(super) fn differences(was: &Plan, now: &Plan) -> Vec<String> {
+pub(crate) fn differences(was: &Plan, now: &Plan) -> Vec<String> {
     let mut lines = Vec::new();
     let mut differ = |what: &str, was: String, now: String| {
         if was != now {
@@ -260,7 +260,7 @@ fn becomes(settings: &Settings, before: &str, after: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::Global;
+    use crate::args::Global;
     use crate::plan_file::tests::sample;
 
     fn settings(ascii: bool) -> Settings {

@@ -1,10 +1,11 @@
-//! From a change that is wanted to an operation: plan, show, ask, apply, wait.
+//! Turns a requested change into an operation: plan, show, confirm, apply and wait.
 
-use super::op_view::MADE_UP;
-use super::{op_answer, op_calls, plan_view, wait};
+use super::{op_output, plan_view, wait};
 use crate::advice;
+use crate::args::{Apply, Propose};
 use crate::change::Change;
-use crate::cli::{Apply, Propose};
+use crate::commands::cluster::op_calls;
+use crate::commands::cluster::op_view::MADE_UP;
 use crate::config::Settings;
 use crate::confirm::{Question, confirm, or_refuse};
 use crate::connection::{Connection, Kind, timed};
@@ -23,7 +24,7 @@ use std::io::{self, Write};
 const BY_BYTES_MAX: usize = 64;
 
 /// Makes changes, if that is what is wanted once the plan is seen.
-pub(super) async fn propose(
+pub(crate) async fn propose(
     settings: &Settings,
     connection: &Connection,
     wanted: Vec<Wanted>,
@@ -36,7 +37,7 @@ pub(super) async fn propose(
 
 /// The same with all there is to say: changes of an earlier plan that come first, and a bound on
 /// what each node receives.
-pub(super) async fn change(
+pub(crate) async fn change(
     settings: &Settings,
     connection: &Connection,
     wanted: Vec<Wanted>,
@@ -60,7 +61,7 @@ pub(super) async fn change(
 
 /// Waits for the operation of this name, if there is one: a command that is said again, its plan
 /// made anew, would find its own change made and refuse it.
-pub(super) async fn attach(
+pub(crate) async fn attach(
     settings: &Settings,
     connection: &Connection,
     apply: &Apply,
@@ -77,7 +78,7 @@ pub(super) async fn attach(
 }
 
 /// Asks the cluster what changes would do.
-pub(super) async fn make(
+pub(crate) async fn make(
     connection: &Connection,
     changes: Vec<v1::Change>,
 ) -> Result<Plan, Failure> {
@@ -92,7 +93,7 @@ pub(super) async fn make(
 }
 
 /// Shows a plan, and applies it if that is confirmed.
-pub(super) async fn decide(
+pub(crate) async fn decide(
     settings: &Settings,
     connection: &Connection,
     view: &ClusterView,
@@ -228,15 +229,15 @@ async fn finish(
 ) -> Result<Exit, Failure> {
     if apply.no_wait {
         note(settings, &format!("to wait for it: kvctl ops wait {}", op.id));
-        return op_answer::print_started(settings, view, &op).map(|()| Exit::Ok);
+        return op_output::print_started(settings, view, &op).map(|()| Exit::Ok);
     }
     let ended = wait::follow(settings, connection, op, apply.stall_timeout).await?;
-    op_answer::print_one(settings, view, &ended)?;
+    op_output::print_one(settings, view, &ended)?;
     Ok(exit_of(&ended))
 }
 
 /// How a command that waited for an operation ends.
-pub(super) fn exit_of(ended: &Op) -> Exit {
+pub(crate) fn exit_of(ended: &Op) -> Exit {
     if ended.state() == OpState::Cancelled { Exit::No } else { Exit::Ok }
 }
 

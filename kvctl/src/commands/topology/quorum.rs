@@ -1,17 +1,18 @@
-//! `quorum show|set|what-if`: what N, R and W of a keyspace are and what they mean now.
+//! `quorum show|set|what-if`: inspects and changes N, R and W of a keyspace.
 
-use super::safety::{Meaning, asked};
-use super::{explain, propose, safety};
-use crate::cli::{Others, Propose, Quorum, QuorumFlags};
+use super::{explain, propose};
+use crate::args::format::Format;
+use crate::args::{Others, Propose, Quorum, QuorumFlags};
+use crate::commands::cluster::safety;
+use crate::commands::cluster::safety::{Meaning, asked};
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::format::Format;
 use crate::keyspace::mode_name;
+use crate::output::table::{Cell, Table, Tone};
 use crate::output::{self, Answer, Envelope};
 use crate::printable::printable;
-use crate::table::{Cell, Table, Tone};
 use proto::v1::change::Change as Wanted;
 use proto::v1::{Mode, QuorumMeaning, SetKeyspace};
 use schemars::JsonSchema;
@@ -19,13 +20,13 @@ use serde::Serialize;
 use unicode_width::UnicodeWidthStr;
 
 #[derive(Debug, JsonSchema, Serialize)]
-pub(super) struct Show {
+pub(crate) struct Show {
     keyspace: String,
     now: Meaning,
 }
 
 #[derive(Debug, JsonSchema, Serialize)]
-pub(super) struct WhatIf {
+pub(crate) struct WhatIf {
     keyspace: String,
     now: Meaning,
     then: Meaning,
@@ -192,7 +193,7 @@ fn row(name: &str, meaning: &QuorumMeaning, partitions: u32) -> Vec<Cell> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::Global;
+    use crate::args::Global;
 
     #[test]
     fn only_what_differs_is_named_and_everything_is_compared() {

@@ -1,15 +1,15 @@
-//! Waiting for an operation: a bar on a terminal, dated lines elsewhere. The operation is the
-//! cluster's own; whatever ends the wait leaves it going, and how to see it again is said.
+//! Waits for an operation and shows its progress. The operation continues in the cluster if the
+//! wait ends early.
 
-use super::progress::Pace;
-use super::{op_calls, op_view};
-use crate::commands::op_view::StuckJson;
+use crate::commands::cluster::op_view::StuckJson;
+use crate::commands::cluster::{op_calls, op_view};
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::note;
-use crate::patience::Patience;
+use crate::output::progress::Pace;
+use crate::poller::Poller;
 use crate::printable::printable;
 use crate::time::{for_people, now_ms, time_of_day};
 use indicatif::{ProgressBar, ProgressStyle};
@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 const MOVES_SHOWN: usize = 3;
 
 /// Waits until an operation is over and gives it as it is then.
-pub(super) async fn follow(
+pub(crate) async fn follow(
     settings: &Settings,
     connection: &Connection,
     mut op: Op,
@@ -34,18 +34,18 @@ pub(super) async fn follow(
     let again = format!("kvctl ops wait {}", op.id);
     settings.parting.set(format!("{} goes on; to wait for it again: {again}", op.id));
     let mut shown = Shown::new(settings, &op);
-    let mut patience = Patience::new(settings.wait_timeout);
+    let mut poller = Poller::new(settings.wait_timeout);
     let mut stall = Stall::new(&op);
     while !is_over(&op) {
         shown.show(settings, &op);
         if stall.lasts(&op) >= stall_timeout {
             return Err(stalled(settings, &op, stall_timeout));
         }
-        if !patience.pause().await {
+        if !poller.pause().await {
             return Err(timed_out(settings, &op));
         }
         let answer = op_calls::one(connection, &op.id).await;
-        let answer = patience.bear(connection, answer).await;
+        let answer = poller.bear(connection, answer).await;
         if let Some(now) = answer.map_err(|failure| detached(failure, &op))? {
             op = now;
         }

@@ -1,27 +1,28 @@
-//! Screens too small for boxes: the verdict, the problems, the rates, in what room there is.
+//! Layouts for terminals that are too small for boxes: health, problems and request rates.
 
-use super::canvas::Canvas;
-use super::cells::state;
-use super::number::{deviation, rate_per_s};
-use super::text::{below, fade, put, shorten, width};
-use super::theme::{Theme, sign};
-use super::{header, moves, requests, ring, verdict};
+use super::moves;
 use crate::app::App;
 use crate::state::{Cluster, Level, Node};
+use crate::view::canvas::Canvas;
+use crate::view::number::{deviation, rate_per_s};
+use crate::view::text::{below, fade, put, shorten, width};
+use crate::view::theme::{Theme, sign};
+use crate::view::widgets::cells::state;
+use crate::view::widgets::{header, health_summary, request_rates, ring_health};
 use ratatui::layout::Rect;
 use ratatui::style::Style;
 
 /// Header, verdict, rates, and the nodes that have a problem.
-pub(super) fn brief(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
+pub(crate) fn brief(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     header::render(app, theme, area, buf);
     let room = usize::from(area.width);
     let mut rest = below(area, 1);
-    let said = verdict::lines(app, theme, room, [2, 3, 2]);
-    rest = below(rest, verdict::draw(&said, rest, buf));
+    let said = health_summary::lines(app, theme, room, [2, 3, 2]);
+    rest = below(rest, health_summary::draw(&said, rest, buf));
     let Some(cluster) = app.cluster() else { return };
     let old = rest;
-    put(buf, rest, rest.x, rest.y, &requests::brief(app, cluster, room), Style::new());
-    let copies = ring::brief(cluster);
+    put(buf, rest, rest.x, rest.y, &request_rates::brief(app, cluster, room), Style::new());
+    let copies = ring_health::brief(cluster);
     if width(&copies) <= room {
         put(buf, rest, rest.x, rest.y + 1, &copies, Style::new());
         rest = below(rest, 1);
@@ -39,8 +40,8 @@ pub(super) fn brief(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) 
 }
 
 /// The verdict in few words, then rates.
-pub(super) fn tiny(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let (level, glance) = verdict::glance(app, usize::from(area.width));
+pub(crate) fn tiny(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
+    let (level, glance) = health_summary::glance(app, usize::from(area.width));
     put(buf, area, area.x, area.y, &glance, theme.level(level).patch(theme.bold()));
     let Some(cluster) = app.cluster() else { return };
     let rates = cluster.totals().0;

@@ -1,15 +1,15 @@
-//! A change of the cluster on its way: what there is to choose, what it would do, the question.
+//! The dialog for cluster changes: choose an action, review its plan and confirm.
 
-use super::canvas::Canvas;
-use super::frame::{self, Band};
-use super::plan;
-use super::screen::Said;
-use super::text::{put, shorten, width, wrap};
-use super::theme::{Theme, sign};
 use crate::app::{App, Dialog, Question, Step, Then};
-use crate::change::Deed;
+use crate::change::AdminAction;
 use crate::event::Target;
 use crate::state::Level;
+use crate::view::canvas::Canvas;
+use crate::view::text::{put, shorten, width, wrap};
+use crate::view::theme::{Theme, sign};
+use crate::view::widgets::chrome::Said;
+use crate::view::widgets::frame::{self, Band};
+use crate::view::widgets::plan;
 use ratatui::layout::Rect;
 use ratatui::style::Style;
 
@@ -20,7 +20,7 @@ const COLUMNS_MAX: u16 = 96;
 const WRAPPED_MAX: usize = 8;
 
 /// Draws it over whatever `area` shows.
-pub(super) fn render(app: &App, dialog: &Dialog, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
+pub(crate) fn render(app: &App, dialog: &Dialog, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let framed = area.width >= 24 && area.height >= 6;
     let columns = if framed { area.width.min(COLUMNS_MAX) } else { area.width };
     let room = usize::from(columns).saturating_sub(if framed { 4 } else { 0 }).max(1);
@@ -54,7 +54,7 @@ pub(super) fn render(app: &App, dialog: &Dialog, theme: &Theme, area: Rect, buf:
             list(&words, *row, theme, above, buf);
             let command = choices.get(*row).map_or_else(String::new, |choice| match &choice.then {
                 Then::Ask(form) => format!("asks for {}", form.asks()),
-                Then::Do(deed) => deed.command(),
+                Then::Do(action) => action.command(),
             });
             put(buf, last, last.x, last.y, &shorten(&command, room), theme.dim());
         }
@@ -103,8 +103,8 @@ fn said(app: &App, dialog: &Dialog) -> Said {
             match &question.plan {
                 Some(plan) => said.extend(plan::lines(plan)),
                 None => {
-                    said.extend(question.deed.effects().iter().map(|line| plain(line)));
-                    said.extend(if_stopped(app, &question.deed));
+                    said.extend(question.action.effects().iter().map(|line| plain(line)));
+                    said.extend(if_stopped(app, &question.action));
                 }
             }
             said
@@ -113,8 +113,8 @@ fn said(app: &App, dialog: &Dialog) -> Said {
 }
 
 /// Who drains a node is about to stop it.
-fn if_stopped(app: &App, deed: &Deed) -> Option<(String, Level)> {
-    let Deed::Serving { node, on: false } = deed else { return None };
+fn if_stopped(app: &App, action: &AdminAction) -> Option<(String, Level)> {
+    let AdminAction::Serving { node, on: false } = action else { return None };
     let safety = app.cluster()?.safety(node, app.shown_now())?;
     Some(match safety.safe {
         true => ("if it is stopped then, no request fails for it".into(), Level::Ok),

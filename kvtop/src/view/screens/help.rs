@@ -1,18 +1,18 @@
-//! The help: keys, signs, columns and thresholds.
+//! The help screen: keys, symbols, columns and thresholds.
 
-use super::canvas::Canvas;
-use super::frame;
-use super::number::percent;
-use super::text::{put, shorten};
-use super::theme::{Theme, sign};
 use crate::app::App;
 use crate::keymap::BINDINGS;
 use crate::state::{CHECKED, DISK_PERCENT, LAG, Level, SHARE, STATS_AGE_MAX};
+use crate::view::canvas::Canvas;
+use crate::view::number::percent;
+use crate::view::text::{put, shorten};
+use crate::view::theme::{Theme, sign};
+use crate::view::widgets::frame;
 use ratatui::layout::Rect;
 use ratatui::style::Style;
 
 /// Draws the help over everything, from line `from` on when it is longer than the screen.
-pub(super) fn render(app: &App, from: u16, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
+pub(crate) fn render(app: &App, from: u16, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let lines = lines(app);
     let framed = area.height >= 10 && area.width >= 30;
     let inside = if framed {
@@ -85,7 +85,7 @@ fn lines(app: &App) -> Vec<String> {
     ));
     lines.push(format!(
         "  samples  every {}; all times of day are UTC",
-        super::number::interval(app.interval)
+        crate::view::number::interval(app.interval)
     ));
     lines
 }

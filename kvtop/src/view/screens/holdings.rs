@@ -1,19 +1,19 @@
-//! What one node holds: how much, with whom, and how many copies of it live.
+//! The partitions that one node holds, their other replicas and their live copy counts.
 
-use super::canvas::Canvas;
-use super::cells::state;
-use super::number::{self, UNKNOWN, deviation};
-use super::screen::Said;
-use super::table::{At, Column, List};
-use super::text::shorten;
-use super::theme::{MOVING, Theme, sign};
 use crate::state::{Level, Node, Ring};
+use crate::view::canvas::Canvas;
+use crate::view::number::{self, UNKNOWN, deviation};
+use crate::view::text::shorten;
+use crate::view::theme::{MOVING, Theme, sign};
+use crate::view::widgets::cells::state;
+use crate::view::widgets::chrome::Said;
+use crate::view::widgets::table::{At, Column, List};
 use proto::v1::{Membership, MoveNode, NodeState};
 use ratatui::layout::Rect;
 use std::collections::BTreeMap;
 
 /// Longer names would leave no room for the rest.
-pub(super) const NAME_MAX: usize = 11;
+pub(crate) const NAME_MAX: usize = 11;
 
 const PARTITIONS: [Column<Held>; 4] = [
     Column { title: "part", rank: 0, least: 4, right: true, cell: |it, _| (it.part(), Level::Ok) },
@@ -35,7 +35,7 @@ const PARTITIONS: [Column<Held>; 4] = [
 ];
 
 /// What is known of a node's copies.
-pub(super) fn facts(
+pub(crate) fn facts(
     node: &Node,
     ring: &Ring,
     orders: &[Option<usize>],
@@ -92,17 +92,17 @@ fn change_words(change: &MoveNode, at: &At<'_>) -> String {
 }
 
 /// A share before, now, and after a change.
-pub(super) fn before_now_after(change: &MoveNode, at: &At<'_>) -> String {
+pub(crate) fn before_now_after(change: &MoveNode, at: &At<'_>) -> String {
     let shares = [change.share_before, change.share_now, change.share_after];
     shares.map(|share| share_of(share, at)).join(" → ")
 }
 
-pub(super) fn share_of(ratio: f64, at: &At<'_>) -> String {
+pub(crate) fn share_of(ratio: f64, at: &At<'_>) -> String {
     number::share(ratio, at.cluster.nodes.len()) + "%"
 }
 
 /// Where a node has a copy, who else has, and how many of them live.
-pub(super) fn partitions(
+pub(crate) fn partitions(
     node: &Node,
     ring: &Ring,
     at: &At<'_>,

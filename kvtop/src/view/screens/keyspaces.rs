@@ -1,14 +1,14 @@
-//! Keyspaces: what N, R and W mean as nodes are now, and what others would.
+//! The keyspaces screen: availability under the current and alternative values of N, R and W.
 
-use super::canvas::Canvas;
-use super::frame::Band;
-use super::number::UNKNOWN;
-use super::screen::{self, Room, Said, boxes, lines, outdated, top};
-use super::table::{At, Column, List};
-use super::text::{below, put, shorten};
-use super::theme::{Theme, sign};
 use crate::app::App;
 use crate::state::{Level, mode_word};
+use crate::view::canvas::Canvas;
+use crate::view::number::UNKNOWN;
+use crate::view::text::{below, put, shorten};
+use crate::view::theme::{Theme, sign};
+use crate::view::widgets::chrome::{self, Room, Said, boxes, lines, outdated, top};
+use crate::view::widgets::frame::Band;
+use crate::view::widgets::table::{At, Column, List};
 use proto::v1::{KeyspaceView, QuorumMeaning};
 use ratatui::layout::Rect;
 
@@ -71,14 +71,14 @@ const MEANINGS: [Column<QuorumMeaning>; 8] = [
 ];
 
 /// Draws the view.
-pub(super) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
+pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let table = |at: &At<'_>, inside: Rect, buf: &mut Canvas<'_>| {
         keyspaces(app, at, theme, inside, buf);
     };
     match Room::of(area) {
-        Room::Tiny => screen::tiny(app, theme, area, buf, in_short),
-        Room::Brief => screen::brief(app, theme, area, true, buf, table),
-        Room::Pane => screen::pane(app, theme, area, "Keyspaces", buf, table),
+        Room::Tiny => chrome::tiny(app, theme, area, buf, in_short),
+        Room::Brief => chrome::brief(app, theme, area, true, buf, table),
+        Room::Pane => chrome::pane(app, theme, area, "Keyspaces", buf, table),
         Room::Full => standard(app, theme, area, buf),
     }
 }

@@ -1,18 +1,19 @@
-//! What each replica lacks, since when, whether it gets less, and when that was last proven.
+//! The lag screen: missing writes per replica, their age and trend, and the last anti-entropy
+//! check.
 
-use super::canvas::Canvas;
-use super::cells::{checked, lag_cell};
-use super::frame::Band;
-use super::number::{UNKNOWN, bytes, count, duration, rate};
-use super::requests::sparkline;
-use super::ring;
-use super::screen::{self, Room, Said, boxes, lines, outdated, top};
-use super::table::{self, At, Column};
-use super::text::{below, put, shorten, width};
-use super::theme::{Theme, sign};
-use super::trends::Trends;
 use crate::app::App;
 use crate::state::{Cluster, LAG, Lag, LagTrack, Level, Millis, Node, Rounds, worst as worst_of};
+use crate::view::canvas::Canvas;
+use crate::view::number::{UNKNOWN, bytes, count, duration, rate};
+use crate::view::text::{below, put, shorten, width};
+use crate::view::theme::{Theme, sign};
+use crate::view::widgets::cells::{checked, lag_cell};
+use crate::view::widgets::chrome::{self, Room, Said, boxes, lines, outdated, top};
+use crate::view::widgets::frame::Band;
+use crate::view::widgets::request_rates::sparkline;
+use crate::view::widgets::ring_health;
+use crate::view::widgets::table::{self, At, Column};
+use crate::view::widgets::trends::Trends;
 use proto::v1::NodeState;
 use ratatui::layout::Rect;
 use ratatui::style::Style;
@@ -55,19 +56,19 @@ const COLUMNS: [Column; 10] = [
 ];
 
 /// Draws the view.
-pub(super) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
+pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let table = |at: &At<'_>, inside: Rect, buf: &mut Canvas<'_>| {
         table::render(app, at.cluster, &COLUMNS, theme, inside, buf);
     };
     match Room::of(area) {
-        Room::Tiny => screen::tiny(app, theme, area, buf, |at| worst_first(app, at)),
-        Room::Brief => screen::brief(app, theme, area, true, buf, table),
+        Room::Tiny => chrome::tiny(app, theme, area, buf, |at| worst_first(app, at)),
+        Room::Brief => chrome::brief(app, theme, area, true, buf, table),
         Room::Pane => {
-            screen::pane(
+            chrome::pane(
                 app,
                 theme,
                 area,
-                &screen::order(app, "Lag by node", "worst first"),
+                &chrome::order(app, "Lag by node", "worst first"),
                 buf,
                 table,
             );
@@ -94,17 +95,17 @@ fn standard(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     // Borders, two panes, one line of words and one of cells at least.
     let free = body.height.saturating_sub(4 + PANES + 2);
     let table = table::wanted(app).min(free).max(free.min(4));
-    let strip = ring::rows_wanted(partitions, inner).min(1 + free - table).min(8);
+    let strip = ring_health::rows_wanted(partitions, inner).min(1 + free - table).min(8);
     let table = free + 1 - strip;
     let now = cluster.viewpoint_now(app.shown_now());
     let subject = app.node().or_else(|| app.nodes().into_iter().next());
-    let each = ring::each(partitions, inner, strip);
+    let each = ring_health::each(partitions, inner, strip);
     // What the table does not need.
     let trends = Trends::of_lag(app, cluster);
     let charts = trends.bands(body.width, table.saturating_sub(table::wanted(app)));
     let taken: u16 = charts.iter().map(|band| band.height + 1).sum();
     let mut bands =
-        vec![Band::one(screen::order(app, "Replica lag by node", "worst first"), table - taken)];
+        vec![Band::one(chrome::order(app, "Replica lag by node", "worst first"), table - taken)];
     bands.extend(charts);
     bands.push(Band::two(waiting_title(subject), "Anti-entropy", PANES));
     let title = strip_title(each, usize::from(body.width).saturating_sub(6));
@@ -153,7 +154,7 @@ fn oldest(node: &Node, now: Millis) -> Option<(String, Level)> {
 }
 
 /// Who keeps what for `node`, whether it gets less, and what is not known of it.
-pub(super) fn waiting(cluster: &Cluster, node: &Node, area_width: u16) -> Said {
+pub(crate) fn waiting(cluster: &Cluster, node: &Node, area_width: u16) -> Said {
     let mut said = Vec::new();
     let lag = node.lag();
     let told = node.seen.lag.clone().unwrap_or_default();
@@ -203,7 +204,7 @@ fn keepers(cluster: &Cluster, node: &Node) -> Vec<String> {
 }
 
 /// As many as fit, and how many more there are.
-pub(super) fn listed(label: &str, items: &[String], room: usize) -> String {
+pub(crate) fn listed(label: &str, items: &[String], room: usize) -> String {
     let mut text = label.to_owned();
     for (at, item) in items.iter().enumerate() {
         let gap = if at == 0 { "" } else { "  " };
@@ -280,7 +281,7 @@ fn strip_of(app: &App, cluster: &Cluster, theme: &Theme, area: Rect, buf: &mut C
         return;
     };
     let cells = Rect { height: area.height.saturating_sub(1), ..area };
-    ring::draw_cells(lags.len(), theme, cells, buf, |part| {
+    ring_health::draw_cells(lags.len(), theme, cells, buf, |part| {
         let worst = lags[part].iter().max_by_key(|lag| lag.badness(now)).copied();
         glyph(worst.unwrap_or(Lag::Unknown), now, theme)
     });
@@ -355,7 +356,7 @@ fn bytes_missing(node: &Node, _: &At<'_>) -> (String, Level) {
 }
 
 /// How lag went lately, relative to the most; blank where it was not known.
-pub(super) fn sparks(node: &Node, at: &At<'_>) -> (String, Level) {
+pub(crate) fn sparks(node: &Node, at: &At<'_>) -> (String, Level) {
     let end = at.cluster.view.observed_at_ms;
     let slices = at.cluster.lag_track(node).map(|track| track.slices(end, SPARKS));
     (slices.map(|slices| sparkline(&slices)).unwrap_or_default(), Level::Ok)

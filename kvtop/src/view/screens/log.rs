@@ -1,27 +1,27 @@
-//! The log: what happened, as much as is known of it.
+//! The event log screen.
 
-use super::canvas::Canvas;
-use super::frame::Band;
-use super::log;
-use super::number::{UNKNOWN, clock, duration};
-use super::screen::{self, Room, Said, boxes, outdated, top};
-use super::table::At;
-use super::text::put;
-use super::theme::{Theme, sign};
 use crate::app::App;
 use crate::event::Target;
 use crate::state::{Entry, Told};
+use crate::view::canvas::Canvas;
+use crate::view::number::{UNKNOWN, clock, duration};
+use crate::view::text::put;
+use crate::view::theme::{Theme, sign};
+use crate::view::widgets::chrome::{self, Room, Said, boxes, outdated, top};
+use crate::view::widgets::event_log;
+use crate::view::widgets::frame::Band;
+use crate::view::widgets::table::At;
 use ratatui::layout::Rect;
 
 /// Draws the view.
-pub(super) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
+pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let list = |at: &At<'_>, inside: Rect, buf: &mut Canvas<'_>| {
         entries(app, at, theme, inside, buf);
     };
     match Room::of(area) {
-        Room::Tiny => screen::tiny(app, theme, area, buf, |at| last_words(app, at)),
-        Room::Brief => screen::brief(app, theme, area, true, buf, list),
-        Room::Pane => screen::pane(app, theme, area, &title(app), buf, list),
+        Room::Tiny => chrome::tiny(app, theme, area, buf, |at| last_words(app, at)),
+        Room::Brief => chrome::brief(app, theme, area, true, buf, list),
+        Room::Pane => chrome::pane(app, theme, area, &title(app), buf, list),
         Room::Full => {
             let Some((cluster, body)) = top(app, theme, area, true, [1, 0, 0], buf) else {
                 return;
@@ -76,7 +76,7 @@ fn entries(app: &App, at: &At<'_>, theme: &Theme, area: Rect, buf: &mut Canvas<'
         let age = format!("{} ago", duration(at.now.saturating_sub(entry.at_ms)));
         let (time, sign) = (clock(entry.at_ms), sign(entry.level));
         let line = Rect { y, height: 1, ..area };
-        log::line(entry, &format!("{time}  {age:>10}  {sign}"), theme, line, buf);
+        event_log::line(entry, &format!("{time}  {age:>10}  {sign}"), theme, line, buf);
         buf.spot(Rect { y, height: 1, ..area }, Target::Moment(entry.at_ms));
     }
 }

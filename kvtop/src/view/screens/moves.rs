@@ -1,15 +1,15 @@
-//! What is under way: how far, how fast, between whom, what is stuck and why; and what was.
+//! The moves screen: progress, transfers and stalls of current operations, and past operations.
 
-use super::canvas::Canvas;
-use super::frame::Band;
-use super::held::before_now_after;
-use super::number::{UNKNOWN, bytes, bytes_of, clock, duration};
-use super::screen::{self, Room, Said, boxes, lines, outdated, top};
-use super::table::{At, Column, List};
-use super::text::{below, put, shorten, width};
-use super::theme::{MOVING, Theme, sign};
+use super::holdings::before_now_after;
 use crate::app::App;
 use crate::state::{Cluster, Level, Millis, Moves, is_changing, is_moving, is_there};
+use crate::view::canvas::Canvas;
+use crate::view::number::{UNKNOWN, bytes, bytes_of, clock, duration};
+use crate::view::text::{below, put, shorten, width};
+use crate::view::theme::{MOVING, Theme, sign};
+use crate::view::widgets::chrome::{self, Room, Said, boxes, lines, outdated, top};
+use crate::view::widgets::frame::Band;
+use crate::view::widgets::table::{At, Column, List};
 use proto::op::{progress, stuck_count, summary_progress};
 use proto::v1::{MoveNode, MovePair, Moving, Op, OpState, OpSummary, Stuck};
 use ratatui::layout::Rect;
@@ -67,13 +67,13 @@ const ENDED: [Column<Op>; 6] = [
 ];
 
 /// Draws the view.
-pub(super) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
+pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     match Room::of(area) {
-        Room::Tiny => screen::tiny(app, theme, area, buf, glance),
-        Room::Brief => screen::brief(app, theme, area, true, buf, |at, rest, buf| {
+        Room::Tiny => chrome::tiny(app, theme, area, buf, glance),
+        Room::Brief => chrome::brief(app, theme, area, true, buf, |at, rest, buf| {
             in_words(at, theme, rest, buf);
         }),
-        Room::Pane => screen::pane(app, theme, area, "Moves", buf, |at, inside, buf| {
+        Room::Pane => chrome::pane(app, theme, area, "Moves", buf, |at, inside, buf| {
             in_words(at, theme, inside, buf);
         }),
         Room::Full => {
@@ -96,7 +96,7 @@ pub(super) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>)
 
 /// The operations under way in a line, as every view of the cluster tells them; `None`: there are
 /// none.
-pub(super) fn summary(cluster: &Cluster, now: Millis, room: usize) -> Option<String> {
+pub(crate) fn summary(cluster: &Cluster, now: Millis, room: usize) -> Option<String> {
     let op = cluster.view.ops.first()?;
     let mut parts = vec![format!("{MOVING} {}", op.id), summary_amount(op)];
     let more = match op.more_lines {

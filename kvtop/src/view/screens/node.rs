@@ -1,17 +1,17 @@
-//! One node: its state, who thinks what of it, its load and lag, and what happened to it.
+//! The node screen: state, liveness as seen by peers, load, lag and events.
 
-use super::canvas::Canvas;
-use super::cells::{checked, kept, lag_cell, state};
-use super::frame::Band;
 use super::lag::{listed, sparks, waiting};
-use super::number::{UNKNOWN, bytes, clock, count, duration, latency, percent, rate};
-use super::screen::{self, Room, Said, boxes, lines, outdated, top};
-use super::table::At;
-use super::text::{below, put, shorten, width, wrap};
-use super::theme::{Theme, sign};
-use super::trends::Trends;
 use crate::app::App;
 use crate::state::{Cluster, Level, Millis, Node, STATS_AGE_MAX, live_elsewhere, thin_without};
+use crate::view::canvas::Canvas;
+use crate::view::number::{UNKNOWN, bytes, clock, count, duration, latency, percent, rate};
+use crate::view::text::{below, put, shorten, width, wrap};
+use crate::view::theme::{Theme, sign};
+use crate::view::widgets::cells::{checked, kept, lag_cell, state};
+use crate::view::widgets::chrome::{self, Room, Said, boxes, lines, outdated, top};
+use crate::view::widgets::frame::Band;
+use crate::view::widgets::table::At;
+use crate::view::widgets::trends::Trends;
 use proto::v1::NodeState;
 use ratatui::layout::Rect;
 use ratatui::style::Style;
@@ -24,14 +24,14 @@ const CHARTS_WIDTH: u16 = 100;
 const EVENTS: u16 = 4;
 
 /// Draws the selected node.
-pub(super) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
+pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let node = app.node();
     let title = node.map_or_else(|| "Nodes".into(), |node| format!("Nodes > {}", node.seen.name));
     match Room::of(area) {
-        Room::Tiny => screen::tiny(app, theme, area, buf, |at| {
+        Room::Tiny => chrome::tiny(app, theme, area, buf, |at| {
             node.map(|node| glance(node, at, area.width)).unwrap_or_default()
         }),
-        Room::Brief => screen::brief(app, theme, area, false, buf, |at, rest, buf| {
+        Room::Brief => chrome::brief(app, theme, area, false, buf, |at, rest, buf| {
             let said = node.map(|node| {
                 let stopped = if_stopped(node, at, rest.width);
                 [title_line(node, rest.width), whole(node, at.now), stopped, facts(node, at)]
@@ -42,7 +42,7 @@ pub(super) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>)
             let wide = wide.intersection(Rect { width: rest.width, ..rest });
             lines(&said.unwrap_or_default(), theme, wide, buf);
         }),
-        Room::Pane => screen::pane(app, theme, area, &title, buf, |at, inside, buf| {
+        Room::Pane => chrome::pane(app, theme, area, &title, buf, |at, inside, buf| {
             let said = node.map(|node| {
                 let seen_by = seen_by(node, inside.width);
                 let stopped = if_stopped(node, at, inside.width);

@@ -1,15 +1,18 @@
-//! The table of nodes: as many columns as fit, the least important go first.
+//! The node table. The least important columns are dropped first when space is short.
 
-use super::canvas::Canvas;
-use super::cells::{BAR_HALF, STOP, bar, checked, dev, kept, lag_cell, marked, state};
-use super::frame::Band;
-use super::number::{UNKNOWN, bytes, count, duration, latency, percent, rate};
-use super::table::{self, At, Column};
-use super::text::{put, shorten, width};
-use super::theme::Theme;
-use super::{screen, small};
+use super::compact;
 use crate::app::App;
 use crate::state::{Cluster, Level, Load, Millis, Node};
+use crate::view::canvas::Canvas;
+use crate::view::number::{UNKNOWN, bytes, count, duration, latency, percent, rate};
+use crate::view::text::{put, shorten, width};
+use crate::view::theme::Theme;
+use crate::view::widgets::cells::{
+    BAR_HALF, STOP, bar, checked, dev, kept, lag_cell, marked, state,
+};
+use crate::view::widgets::chrome;
+use crate::view::widgets::frame::Band;
+use crate::view::widgets::table::{self, At, Column};
 use proto::v1::NodeState;
 use ratatui::layout::Rect;
 
@@ -151,12 +154,12 @@ const COLUMNS: [Column; 23] = [
 ];
 
 /// Lines the table wants, its head included.
-pub(super) fn wanted(app: &App) -> u16 {
+pub(crate) fn wanted(app: &App) -> u16 {
     table::wanted(app) + u16::from(app.selected_row().is_some())
 }
 
 /// Draws the table into `area`; `all` its columns, as many as fit.
-pub(super) fn render(
+pub(crate) fn render(
     app: &App,
     cluster: &Cluster,
     theme: &Theme,
@@ -176,22 +179,22 @@ pub(super) fn render(
 }
 
 /// The list of nodes, with as many columns as there is room for.
-pub(super) fn render_list(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
+pub(crate) fn render_list(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     match (area.width, area.height) {
-        (..30, _) | (_, ..6) => return small::tiny(app, theme, area, buf),
-        (..50, _) | (_, ..12) => return small::brief(app, theme, area, buf),
+        (..30, _) | (_, ..6) => return compact::tiny(app, theme, area, buf),
+        (..50, _) | (_, ..12) => return compact::brief(app, theme, area, buf),
         _ => {}
     }
     let roomy = area.width >= 72 && area.height >= 20;
     let lines = if roomy { [2, 3, 2] } else { [1, 0, 0] };
-    let Some((cluster, body)) = screen::top(app, theme, area, roomy, lines, buf) else {
+    let Some((cluster, body)) = chrome::top(app, theme, area, roomy, lines, buf) else {
         return;
     };
-    let title = screen::order(app, "Nodes", "problems first");
+    let title = chrome::order(app, "Nodes", "problems first");
     let bands = [Band::one(title, body.height.saturating_sub(2))];
-    let inside = screen::boxes(app, &bands, roomy, body, theme, buf);
+    let inside = chrome::boxes(app, &bands, roomy, body, theme, buf);
     render(app, cluster, theme, inside[0], true, buf);
-    screen::outdated(app, body, buf);
+    chrome::outdated(app, body, buf);
 }
 
 /// What is known of a node besides the columns, as much as `room` holds.

@@ -1,16 +1,16 @@
-//! The command line, and what a command printed.
+//! The kvctl command prompt and the pane with the command's output.
 
-use super::canvas::Canvas;
-use super::frame::{self, Band};
-use super::last_line;
-use super::text::{put, width};
-use super::theme::Theme;
 use crate::app::Output;
+use crate::view::canvas::Canvas;
+use crate::view::last_line;
+use crate::view::text::{put, width};
+use crate::view::theme::Theme;
+use crate::view::widgets::frame::{self, Band};
 use ratatui::layout::Rect;
 use ratatui::style::Style;
 
 /// Draws what a command printed over the whole of `area`.
-pub(super) fn render(output: &Output, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
+pub(crate) fn render(output: &Output, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     buf.cover(area);
     let framed = area.height >= 6 && area.width >= 30;
     let inside = if framed {
@@ -34,7 +34,7 @@ pub(super) fn render(output: &Output, theme: &Theme, area: Rect, buf: &mut Canva
 }
 
 /// Draws the command that is typed into the last line, and what its last word may become.
-pub(super) fn prompt(
+pub(crate) fn prompt(
     line: &str,
     candidates: &[String],
     theme: &Theme,

@@ -1,15 +1,16 @@
-//! The overview: can I read and write, what is at risk, what next. One picture for each class of
-//! screen, from two hundred columns down to one.
+//! The overview screen: availability, risks and suggested actions. Has a layout for each terminal
+//! size.
 
-use super::canvas::Canvas;
-use super::frame::{self, Band};
-use super::screen::{self, boxes, hints, outdated, top};
-use super::text::{below, put};
-use super::theme::Theme;
-use super::trends::Trends;
-use super::{log, moves, nodes, requests, ring, small};
+use super::{compact, moves, nodes};
 use crate::app::App;
 use crate::state::Cluster;
+use crate::view::canvas::Canvas;
+use crate::view::text::{below, put};
+use crate::view::theme::Theme;
+use crate::view::widgets::chrome::{self, boxes, hints, outdated, top};
+use crate::view::widgets::frame::{self, Band};
+use crate::view::widgets::trends::Trends;
+use crate::view::widgets::{event_log, request_rates, ring_health};
 use ratatui::layout::Rect;
 use ratatui::style::Style;
 
@@ -23,10 +24,10 @@ const CHARTS_MIN: u16 = 5;
 const ALL_COLUMNS: u16 = 150;
 
 /// Draws the overview.
-pub(super) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
+pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     match (area.width, area.height) {
-        (..30, _) | (_, ..6) => small::tiny(app, theme, area, buf),
-        (..50, _) | (_, ..12) => small::brief(app, theme, area, buf),
+        (..30, _) | (_, ..6) => compact::tiny(app, theme, area, buf),
+        (..50, _) | (_, ..12) => compact::brief(app, theme, area, buf),
         (..72, _) | (_, ..20) => one_pane(app, theme, area, buf),
         (120.., 36..) => full(app, theme, area, buf),
         _ => standard(app, theme, area, buf),
@@ -67,10 +68,10 @@ fn pane(
     buf: &mut Canvas<'_>,
 ) {
     let room = usize::from(body.width);
-    put(buf, body, body.x, body.y, &requests::brief(app, cluster, room), Style::new());
-    put(buf, body, body.x, body.y + 1, &ring::brief(cluster), Style::new());
+    put(buf, body, body.x, body.y, &request_rates::brief(app, cluster, room), Style::new());
+    put(buf, body, body.x, body.y + 1, &ring_health::brief(cluster), Style::new());
     let table = Rect { y: body.y + 2, height: body.height.saturating_sub(2), ..body };
-    let title = screen::order(app, "Nodes", "problems first");
+    let title = chrome::order(app, "Nodes", "problems first");
     let bands = [Band::one(title, table.height.saturating_sub(2))];
     let inside = frame::draw(table, &bands, &hints(app, room, with_tabs), theme, buf);
     nodes::render(app, cluster, theme, inside[0], false, buf);
@@ -82,7 +83,7 @@ fn standard(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
         return;
     };
     let body = moves_line(app, cluster, theme, body, buf);
-    let copies = ring::copies_wanted(cluster).clamp(4, 6);
+    let copies = ring_health::copies_wanted(cluster).clamp(4, 6);
     let strip = 1;
     if body.height < 5 + copies + strip + TABLE_MIN {
         return pane(app, cluster, theme, true, body, buf);
@@ -91,17 +92,17 @@ fn standard(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let table = nodes::wanted(app).min(free.saturating_sub(2)).max(TABLE_MIN);
     let events = free.saturating_sub(table);
     let bands = [
-        Band::two(ring::copies_title(cluster), requests::title(app, cluster), copies),
-        Band::one(screen::order(app, "Nodes", "problems first"), table),
+        Band::two(ring_health::copies_title(cluster), request_rates::title(app, cluster), copies),
+        Band::one(chrome::order(app, "Nodes", "problems first"), table),
         Band::one(strip_title(cluster, body, strip), strip),
         Band::one("Log, newest first", events),
     ];
     let inside = boxes(app, &bands, true, body, theme, buf);
-    ring::copies(cluster, theme, inside[0], buf);
-    requests::render(app, cluster, theme, inside[1], buf);
+    ring_health::copies(cluster, theme, inside[0], buf);
+    request_rates::render(app, cluster, theme, inside[1], buf);
     nodes::render(app, cluster, theme, inside[2], false, buf);
-    ring::strip(cluster, theme, inside[3], buf);
-    log::render(cluster, theme, inside[4], buf);
+    ring_health::strip(cluster, theme, inside[3], buf);
+    event_log::render(cluster, theme, inside[4], buf);
     outdated(app, body, buf);
 }
 
@@ -110,8 +111,8 @@ fn full(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
         return;
     };
     let body = moves_line(app, cluster, theme, body, buf);
-    let copies = ring::copies_wanted(cluster).clamp(4, 8);
-    let strip = ring::strip_wanted(cluster, body.width.saturating_sub(2)).min(8);
+    let copies = ring_health::copies_wanted(cluster).clamp(4, 8);
+    let strip = ring_health::strip_wanted(cluster, body.width.saturating_sub(2)).min(8);
     // Borders of all but the charts.
     let free = body.height.saturating_sub(4 + copies + strip);
     let table = nodes::wanted(app).min(free.saturating_sub(CHARTS_MIN)).max(TABLE_MIN);
@@ -119,22 +120,22 @@ fn full(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let charts = trends.bands(body.width, free.saturating_sub(table));
     let taken: u16 = charts.iter().map(|band| band.height + 1).sum();
     let copies = copies + free.saturating_sub(table + taken);
-    let mut bands = vec![Band::one(screen::order(app, "Nodes", "problems first"), table)];
+    let mut bands = vec![Band::one(chrome::order(app, "Nodes", "problems first"), table)];
     bands.extend(charts);
     bands.push(Band::one(strip_title(cluster, body, strip), strip));
-    bands.push(Band::two(ring::copies_title(cluster), "Log, newest first", copies));
+    bands.push(Band::two(ring_health::copies_title(cluster), "Log, newest first", copies));
     let inside = boxes(app, &bands, true, body, theme, buf);
     let wide = body.width >= ALL_COLUMNS;
     nodes::render(app, cluster, theme, inside[0], wide, buf);
     let [charts @ .., strip, copies, events] = &inside[1..] else { return };
     trends.draw(theme, charts, buf);
-    ring::strip(cluster, theme, *strip, buf);
-    ring::copies(cluster, theme, *copies, buf);
-    log::render(cluster, theme, *events, buf);
+    ring_health::strip(cluster, theme, *strip, buf);
+    ring_health::copies(cluster, theme, *copies, buf);
+    event_log::render(cluster, theme, *events, buf);
     outdated(app, body, buf);
 }
 
 fn strip_title(cluster: &Cluster, body: Rect, rows: u16) -> String {
     let room = usize::from(body.width).saturating_sub(6);
-    ring::strip_title(cluster, body.width.saturating_sub(2), rows, room)
+    ring_health::strip_title(cluster, body.width.saturating_sub(2), rows, room)
 }

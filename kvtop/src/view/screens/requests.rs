@@ -1,17 +1,18 @@
-//! Requests: how many, how slow, how many fail, and on which nodes.
+//! The requests screen: rates, latencies and failures per node.
 
-use super::canvas::Canvas;
-use super::chart::when;
-use super::frame::Band;
-use super::number::{UNKNOWN, latency, rate};
-use super::screen::{self, Room, boxes, outdated, top};
-use super::table::{self, At, Column};
-use super::text::shorten;
-use super::theme::{Theme, sign};
-use super::trends::Trends;
-use super::{heat, small};
+use super::compact;
 use crate::app::App;
 use crate::state::{Level, Load, Node};
+use crate::view::canvas::Canvas;
+use crate::view::number::{UNKNOWN, latency, rate};
+use crate::view::text::shorten;
+use crate::view::theme::{Theme, sign};
+use crate::view::widgets::chart::when;
+use crate::view::widgets::chrome::{self, Room, boxes, outdated, top};
+use crate::view::widgets::frame::Band;
+use crate::view::widgets::heatmap;
+use crate::view::widgets::table::{self, At, Column};
+use crate::view::widgets::trends::Trends;
 use ratatui::layout::Rect;
 
 /// Lines of the pictures of latency, at least and at most.
@@ -44,15 +45,15 @@ const COLUMNS: [Column; 11] = [
 ];
 
 /// Draws the view.
-pub(super) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let title = screen::order(app, "Requests by node", "failing first");
+pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
+    let title = chrome::order(app, "Requests by node", "failing first");
     let table = |at: &At<'_>, inside: Rect, buf: &mut Canvas<'_>| {
         table::render(app, at.cluster, &COLUMNS, theme, inside, buf);
     };
     match Room::of(area) {
-        Room::Tiny => small::tiny(app, theme, area, buf),
-        Room::Brief => screen::brief(app, theme, area, true, buf, table),
-        Room::Pane => screen::pane(app, theme, area, &title, buf, table),
+        Room::Tiny => compact::tiny(app, theme, area, buf),
+        Room::Brief => chrome::brief(app, theme, area, true, buf, table),
+        Room::Pane => chrome::pane(app, theme, area, &title, buf, table),
         Room::Full => standard(app, theme, area, &title, buf),
     }
 }
@@ -76,8 +77,8 @@ fn standard(app: &App, theme: &Theme, area: Rect, title: &str, buf: &mut Canvas<
     bands.push(Band::one(title, rest - taken));
     let inside = boxes(app, &bands, true, body, theme, buf);
     let window = app.window(cluster.history.end().unwrap_or(cluster.received_at));
-    heat::render(cluster, window, false, theme, inside[0], buf);
-    heat::render(cluster, window, true, theme, inside[1], buf);
+    heatmap::render(cluster, window, false, theme, inside[0], buf);
+    heatmap::render(cluster, window, true, theme, inside[1], buf);
     let last = inside.len() - 1;
     trends.draw(theme, &inside[2..last], buf);
     table::render(app, cluster, &COLUMNS, theme, inside[last], buf);

@@ -1,20 +1,21 @@
-//! Who holds what, and whether that is fair: the ring of one node's copies beside all shares. Of
-//! many nodes [`shares`] has the picture.
+//! The ring screen: one node's replicas next to the shares of all nodes. Large clusters use
+//! [`shares`].
 
-use super::canvas::Canvas;
-use super::cells::{dev, state};
-use super::frame::Band;
-use super::held::{NAME_MAX, facts, partitions, share_of};
-use super::number::deviation;
-use super::ring_picture::Picture;
-use super::screen::{self, Room, Said, boxes, lines, outdated, top};
+use super::holdings::{NAME_MAX, facts, partitions, share_of};
 use super::share_table::{is_changing, nodes, nodes_in_colour};
-use super::table::{self, At};
-use super::text::{below, put, shorten, width};
-use super::theme::{MOVING, SPARKS, Theme, sign};
-use super::{ring, shares};
+use super::shares;
 use crate::app::App;
 use crate::state::{Level, Node, Ring};
+use crate::view::canvas::Canvas;
+use crate::view::number::deviation;
+use crate::view::text::{below, put, shorten, width};
+use crate::view::theme::{MOVING, SPARKS, Theme, sign};
+use crate::view::widgets::cells::{dev, state};
+use crate::view::widgets::chrome::{self, Room, Said, boxes, lines, outdated, top};
+use crate::view::widgets::frame::Band;
+use crate::view::widgets::ring_diagram::Picture;
+use crate::view::widgets::ring_health;
+use crate::view::widgets::table::{self, At};
 use ratatui::layout::Rect;
 use ratatui::style::Style;
 
@@ -35,15 +36,15 @@ const TALL: u16 = 24;
 const CELLS_MAX: usize = 256;
 
 /// Draws the view.
-pub(super) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
+pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let table =
         |at: &At<'_>, inside: Rect, buf: &mut Canvas<'_>| nodes(app, at, theme, inside, buf);
     match Room::of(area) {
-        Room::Tiny => screen::tiny(app, theme, area, buf, |at| furthest(app, at)),
-        Room::Brief => screen::brief(app, theme, area, true, buf, table),
+        Room::Tiny => chrome::tiny(app, theme, area, buf, |at| furthest(app, at)),
+        Room::Brief => chrome::brief(app, theme, area, true, buf, table),
         Room::Pane => {
-            let title = screen::order(app, "Share of copies", "least fair first");
-            screen::pane(app, theme, area, &title, buf, table);
+            let title = chrome::order(app, "Share of copies", "least fair first");
+            chrome::pane(app, theme, area, &title, buf, table);
         }
         Room::Full => {
             let Some((cluster, body)) = top(app, theme, area, true, [1, 0, 0], buf) else {
@@ -111,7 +112,7 @@ fn with_picture(app: &App, at: &At<'_>, theme: &Theme, body: Rect, buf: &mut Can
     // As wide as it is high, and a line of words below.
     let left = (2 * (height - LEGEND)).min(body.width / 2 + 6) + 2;
     let title = "Who holds what: inner circle first copies, next second";
-    let shares = screen::order(app, "Nodes", "least fair first");
+    let shares = chrome::order(app, "Nodes", "least fair first");
     let band = Band::two(title, shares, height).with_left(left);
     let inside = boxes(app, &[band], true, body, theme, buf);
     let (left, right) = (inside[0], inside[1]);
@@ -165,11 +166,11 @@ fn in_the_middle(
 }
 
 /// The node whose copies are shown: the selected, else the first on the list.
-pub(super) fn subject(app: &App) -> Option<&Node> {
+pub(crate) fn subject(app: &App) -> Option<&Node> {
     app.node().or_else(|| app.nodes().into_iter().next())
 }
 
-pub(super) fn untold(theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
+pub(crate) fn untold(theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     put(buf, area, area.x + 1, area.y, "? who holds what is not told yet", theme.dim());
 }
 
@@ -322,9 +323,9 @@ impl Circle {
 }
 
 /// Title of the strip of live copies, and how many lines it wants.
-pub(super) fn strip_title(at: &At<'_>, area_width: u16, rows: u16) -> String {
+pub(crate) fn strip_title(at: &At<'_>, area_width: u16, rows: u16) -> String {
     let room = usize::from(area_width).saturating_sub(6);
-    ring::strip_title(at.cluster, area_width.saturating_sub(2), rows, room)
+    ring_health::strip_title(at.cluster, area_width.saturating_sub(2), rows, room)
 }
 
 #[cfg(test)]

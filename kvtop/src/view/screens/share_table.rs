@@ -1,15 +1,15 @@
-//! The nodes with their shares: how fair they are, or how they change.
+//! The table of node shares, with their deviation from fair or their planned change.
 
-use super::canvas::Canvas;
-use super::cells::{BAR_HALF, STOP, bar, dev, lag_cell};
-use super::held::{NAME_MAX, share_of};
-use super::number;
-use super::ring_picture::hue;
-use super::table::{self, At, Column};
-use super::text::shorten;
-use super::theme::{MOVING, Theme, sign};
+use super::holdings::{NAME_MAX, share_of};
 use crate::app::App;
 use crate::state::{Level, Node};
+use crate::view::canvas::Canvas;
+use crate::view::number;
+use crate::view::text::shorten;
+use crate::view::theme::{MOVING, Theme, sign};
+use crate::view::widgets::cells::{BAR_HALF, STOP, bar, dev, lag_cell};
+use crate::view::widgets::ring_diagram::hue;
+use crate::view::widgets::table::{self, At, Column};
 use proto::v1::{MoveNode, NodeState};
 use ratatui::layout::Rect;
 use ratatui::style::{Modifier, Style};
@@ -107,13 +107,13 @@ const NAME: Column = Column {
 };
 
 /// The table of nodes, with what matters at the moment.
-pub(super) fn nodes(app: &App, at: &At<'_>, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
+pub(crate) fn nodes(app: &App, at: &At<'_>, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let columns = if is_changing(at) { &CHANGING[1..] } else { &COLUMNS[1..] };
     table::render(app, at.cluster, columns, theme, area, buf);
 }
 
 /// The table, with each node's hue before its name.
-pub(super) fn nodes_in_colour(
+pub(crate) fn nodes_in_colour(
     app: &App,
     at: &At<'_>,
     theme: &Theme,
@@ -132,7 +132,7 @@ pub(super) fn nodes_in_colour(
 }
 
 /// Whether an operation under way tells how shares change.
-pub(super) fn is_changing(at: &At<'_>) -> bool {
+pub(crate) fn is_changing(at: &At<'_>) -> bool {
     let moves = at.cluster.moves(at.shown);
     moves.is_some_and(|moves| moves.under_way().any(|op| !op.nodes.is_empty()))
 }
@@ -142,7 +142,7 @@ fn zone(node: &Node, _: &At<'_>) -> (String, Level) {
 }
 
 /// The worst of what a node's sign has to tell; a blank if that is nothing.
-pub(super) fn mark(node: &Node, at: &At<'_>, share: Level) -> (&'static str, Level) {
+pub(crate) fn mark(node: &Node, at: &At<'_>, share: Level) -> (&'static str, Level) {
     let state = match node.state() {
         NodeState::Up => Level::Ok,
         NodeState::Down => Level::Critical,

@@ -1,18 +1,18 @@
-//! The shares of many nodes: a sign each, how many are how far from fair, and the furthest.
+//! Shares in a large cluster: a symbol per node, the distribution of deviations and the outliers.
 
-use super::canvas::Canvas;
-use super::frame::Band;
-use super::held::{facts, partitions};
-use super::number::percent;
-use super::ownership::{strip_title, subject, untold};
-use super::ring;
-use super::screen::{boxes, lines};
+use super::holdings::{facts, partitions};
+use super::ring::{strip_title, subject, untold};
 use super::share_table::{mark, nodes};
-use super::table::At;
-use super::text::{below, put, shorten, width};
-use super::theme::{MOVING, SPARKS, Theme, sign};
 use crate::app::App;
 use crate::state::{Level, Node};
+use crate::view::canvas::Canvas;
+use crate::view::number::percent;
+use crate::view::text::{below, put, shorten, width};
+use crate::view::theme::{MOVING, SPARKS, Theme, sign};
+use crate::view::widgets::chrome::{boxes, lines};
+use crate::view::widgets::frame::Band;
+use crate::view::widgets::ring_health;
+use crate::view::widgets::table::At;
 use proto::v1::NodeState;
 use ratatui::layout::Rect;
 use ratatui::style::Style;
@@ -35,10 +35,10 @@ const STEP: f64 = 0.05;
 const GROUP: usize = 10;
 
 /// Draws the view below its summary.
-pub(super) fn render(app: &App, at: &At<'_>, theme: &Theme, body: Rect, buf: &mut Canvas<'_>) {
+pub(crate) fn render(app: &App, at: &At<'_>, theme: &Theme, body: Rect, buf: &mut Canvas<'_>) {
     let tall = body.height >= 28;
     let inner = body.width.saturating_sub(2);
-    let strip = if tall { ring::strip_wanted(at.cluster, inner).min(8) } else { 0 };
+    let strip = if tall { ring_health::strip_wanted(at.cluster, inner).min(8) } else { 0 };
     let free = body.height.saturating_sub(if tall { 5 } else { 4 } + strip);
     let grid = Grid::fitting(at, usize::from(inner), if tall { 8 } else { 4 });
     let rows = (grid.rows() as u16).min(free.saturating_sub(BARS + 2));
@@ -60,7 +60,7 @@ pub(super) fn render(app: &App, at: &At<'_>, theme: &Theme, body: Rect, buf: &mu
     nodes(app, at, theme, inside[2], buf);
     let last = inside[inside.len() - 1];
     if strip > 0 {
-        ring::strip(at.cluster, theme, inside[3], buf);
+        ring_health::strip(at.cluster, theme, inside[3], buf);
     }
     let (Some(ring), Some(node)) = (at.cluster.ring(), subject) else {
         return untold(theme, last, buf);

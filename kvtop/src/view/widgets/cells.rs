@@ -1,16 +1,16 @@
-//! What several tables say of a node, each in a cell: its state, its share, its lag.
+//! Table cells for a node's state, share and lag.
 
-use super::number::{UNKNOWN, count, deviation, duration};
 use super::table::At;
-use super::theme::{MOVING, sign};
 use crate::state::{Lag, Level, Millis, Node};
+use crate::view::number::{UNKNOWN, count, deviation, duration};
+use crate::view::theme::{MOVING, sign};
 use proto::v1::{Membership, NodeState};
 
 /// Half the width of the bar that compares a share with the fair one; it stands for 25%.
-pub(super) const BAR_HALF: usize = 4;
+pub(crate) const BAR_HALF: usize = 4;
 
 /// Word for a state, with how long it lasts unless all is well.
-pub(super) fn state(node: &Node, now: Millis) -> (String, Level) {
+pub(crate) fn state(node: &Node, now: Millis) -> (String, Level) {
     let since = || duration(now.saturating_sub(node.seen.since_ms));
     let (text, level) = match node.state() {
         NodeState::Down => (format!("down {}", since()), Level::Critical),
@@ -44,13 +44,13 @@ fn passing(node: &Node) -> String {
     format!("{word}{draining}")
 }
 
-pub(super) fn dev(node: &Node, _: &At<'_>) -> (String, Level) {
+pub(crate) fn dev(node: &Node, _: &At<'_>) -> (String, Level) {
     let text = node.deviation().map_or_else(|| UNKNOWN.into(), deviation);
     marked(text, node.share_level())
 }
 
 /// How far behind: `0`, `3m12s`, `3m12s+` for so much or more, `?`.
-pub(super) fn lag_cell(lag: Lag, now: Millis) -> (String, Level) {
+pub(crate) fn lag_cell(lag: Lag, now: Millis) -> (String, Level) {
     let text = match lag {
         Lag::Unknown => UNKNOWN.into(),
         Lag::Nothing => "0".into(),
@@ -63,7 +63,7 @@ pub(super) fn lag_cell(lag: Lag, now: Millis) -> (String, Level) {
 }
 
 /// Whether requests would go on if it stopped; if not, in how many partitions they would not.
-pub(super) fn stop(node: &Node, at: &At<'_>) -> (String, Level) {
+pub(crate) fn stop(node: &Node, at: &At<'_>) -> (String, Level) {
     match at.cluster.safety(&node.seen.name, at.shown) {
         None => (UNKNOWN.into(), Level::Unknown),
         Some(safety) if safety.down => ("-".into(), Level::Ok),
@@ -73,28 +73,28 @@ pub(super) fn stop(node: &Node, at: &At<'_>) -> (String, Level) {
 }
 
 /// The age of its oldest last comparison.
-pub(super) fn checked(node: &Node, at: &At<'_>) -> (String, Level) {
+pub(crate) fn checked(node: &Node, at: &At<'_>) -> (String, Level) {
     let age = node.checked_at().map(|then| duration(at.now.saturating_sub(then)));
     (age.unwrap_or_else(|| UNKNOWN.into()), node.checked_level(at.now))
 }
 
 /// Keys it keeps for others.
-pub(super) fn kept(stats: &proto::v1::NodeStats) -> u64 {
+pub(crate) fn kept(stats: &proto::v1::NodeStats) -> u64 {
     stats.hints.iter().map(|hints| hints.keys).fold(0, u64::saturating_add)
 }
 
 /// The column that says so.
-pub(super) const STOP: super::table::Column =
+pub(crate) const STOP: super::table::Column =
     super::table::Column { title: "stop?", rank: 2, least: 5, right: false, cell: stop };
 
 /// With the sign behind it, or the room for one, so that numbers stay in line.
-pub(super) fn marked(text: String, level: Level) -> (String, Level) {
+pub(crate) fn marked(text: String, level: Level) -> (String, Level) {
     let mark = if level == Level::Ok { " " } else { sign(level) };
     (format!("{text} {mark}"), level)
 }
 
 /// The bar of a node's distance from its fair share, `██▌┊     `.
-pub(super) fn bar(node: &Node) -> String {
+pub(crate) fn bar(node: &Node) -> String {
     let Some(deviation) = node.deviation() else {
         return UNKNOWN.into();
     };

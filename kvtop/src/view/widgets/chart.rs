@@ -1,12 +1,12 @@
-//! A series over time, as high as there are rows: two values and four steps to a cell.
+//! A time series chart with two values and four levels per cell.
 
-use super::canvas::Canvas;
-use super::number::clock;
-use super::text::{put, shorten, width};
-use super::theme::Theme;
 use crate::app::App;
 use crate::event::Target;
 use crate::state::{Level, Millis, Slices, Window};
+use crate::view::canvas::Canvas;
+use crate::view::number::clock;
+use crate::view::text::{put, shorten, width};
+use crate::view::theme::Theme;
 use ratatui::layout::Rect;
 
 /// Values in a cell, side by side, and steps, one above the other.
@@ -20,23 +20,23 @@ const DOTS: [[u32; STEPS]; VALUES] = [[0x40, 0x04, 0x02, 0x01], [0x80, 0x20, 0x1
 const HEADROOM: f64 = 1.15;
 
 /// What is drawn.
-pub(super) struct Chart {
+pub(crate) struct Chart {
     /// Oldest first; `None` leaves a gap.
-    pub(super) values: Vec<Option<f64>>,
+    pub(crate) values: Vec<Option<f64>>,
     /// A second series of the same kind that is never above the first: what it covers is brighter.
-    pub(super) within: Vec<Option<f64>>,
+    pub(crate) within: Vec<Option<f64>>,
     /// The value that fills the height, if it is not the greatest.
-    pub(super) top: Option<f64>,
-    pub(super) level: Level,
+    pub(crate) top: Option<f64>,
+    pub(crate) level: Level,
 }
 
 /// Slices of time that a chart of so many columns shows.
-pub(super) fn slices(Window { end, span }: Window, columns: u16) -> Slices {
+pub(crate) fn slices(Window { end, span }: Window, columns: u16) -> Slices {
     Slices { end, span, columns: usize::from(columns) * VALUES }
 }
 
 /// Which time charts show, in words.
-pub(super) fn when(app: &App) -> String {
+pub(crate) fn when(app: &App) -> String {
     match app.range() {
         Some((from, to)) => format!("{} to {}", clock(from), clock(to)),
         None => format!("last {} min", app.span() / 60_000),
@@ -45,12 +45,12 @@ pub(super) fn when(app: &App) -> String {
 
 impl Chart {
     /// The greatest value there is.
-    pub(super) fn most(&self) -> Option<f64> {
+    pub(crate) fn most(&self) -> Option<f64> {
         self.values.iter().flatten().copied().filter(|value| value.is_finite()).reduce(f64::max)
     }
 
     /// Draws it into `area`; a click shows the cluster of that moment, and what is `marked` is seen.
-    pub(super) fn draw(
+    pub(crate) fn draw(
         &self,
         slices: Slices,
         marked: (Millis, Millis),
@@ -112,7 +112,7 @@ fn braille(heights: [usize; VALUES]) -> Option<char> {
 }
 
 /// `Gets a second  1.52k`, with the greatest value if there is room for it.
-pub(super) fn title(name: &str, now: &str, most: Option<String>, room: u16) -> String {
+pub(crate) fn title(name: &str, now: &str, most: Option<String>, room: u16) -> String {
     let room = usize::from(room);
     let short = format!("{name}  {now}");
     let long = most.map(|most| format!("{short}  max {most}")).unwrap_or_default();

@@ -1,22 +1,21 @@
-//! What every view has: header, the other views, verdict, the keys in the last line; and its
-//! pictures for little room.
+//! The parts that all screens share: header, tabs, health summary, key hints and small layouts.
 
-use super::canvas::Canvas;
 use super::frame::{self, Band};
-use super::number::interval;
 use super::table::At;
-use super::text::{below, fade, put, shorten, width};
-use super::theme::Theme;
-use super::{header, verdict};
+use super::{header, health_summary};
 use crate::app::{App, Rights, Screen};
 use crate::event::Target;
 use crate::keymap::{Action, BINDINGS};
 use crate::state::{Cluster, Level};
+use crate::view::canvas::Canvas;
+use crate::view::number::interval;
+use crate::view::text::{below, fade, put, shorten, width};
+use crate::view::theme::Theme;
 use ratatui::layout::Rect;
 
 /// How much of a view there is room for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Room {
+pub(crate) enum Room {
     /// Words of the one thing that matters most.
     Tiny,
     /// No boxes.
@@ -27,7 +26,7 @@ pub(super) enum Room {
 }
 
 impl Room {
-    pub(super) fn of(area: Rect) -> Self {
+    pub(crate) fn of(area: Rect) -> Self {
         match (area.width, area.height) {
             (..30, _) | (_, ..6) => Self::Tiny,
             (..50, _) | (_, ..12) => Self::Brief,
@@ -38,10 +37,10 @@ impl Room {
 }
 
 /// Lines of text, each with its level.
-pub(super) type Said = Vec<(String, Level)>;
+pub(crate) type Said = Vec<(String, Level)>;
 
 /// The verdict in few words, and below it what `say` says: lines that do not fit are left out.
-pub(super) fn tiny(
+pub(crate) fn tiny(
     app: &App,
     theme: &Theme,
     area: Rect,
@@ -49,7 +48,7 @@ pub(super) fn tiny(
     say: impl FnOnce(&At<'_>) -> Said,
 ) {
     let room = usize::from(area.width);
-    let (level, glance) = verdict::glance(app, room);
+    let (level, glance) = health_summary::glance(app, room);
     put(buf, area, area.x, area.y, &glance, theme.level(level).patch(theme.bold()));
     let Some(cluster) = app.cluster() else { return };
     let rest = below(area, 1);
@@ -63,7 +62,7 @@ pub(super) fn tiny(
 }
 
 /// Header, headline of the verdict if `judged`, and below it what `paint` paints.
-pub(super) fn brief(
+pub(crate) fn brief(
     app: &App,
     theme: &Theme,
     area: Rect,
@@ -72,16 +71,17 @@ pub(super) fn brief(
     paint: impl FnOnce(&At<'_>, Rect, &mut Canvas<'_>),
 ) {
     header::render(app, theme, area, buf);
-    let said = verdict::lines(app, theme, usize::from(area.width), [usize::from(judged), 0, 0]);
+    let said =
+        health_summary::lines(app, theme, usize::from(area.width), [usize::from(judged), 0, 0]);
     let rest = below(area, 1);
-    let rest = below(rest, verdict::draw(&said, rest, buf));
+    let rest = below(rest, health_summary::draw(&said, rest, buf));
     let Some(cluster) = app.cluster() else { return };
     paint(&At::of(app, cluster), rest, buf);
     outdated(app, rest, buf);
 }
 
 /// Header, headline of the verdict, and one box that `paint` fills.
-pub(super) fn pane(
+pub(crate) fn pane(
     app: &App,
     theme: &Theme,
     area: Rect,
@@ -100,7 +100,7 @@ pub(super) fn pane(
 
 /// Title of a list of nodes: in what order they are, `by_itself` unless another was asked for, and
 /// which are shown.
-pub(super) fn order(app: &App, what: &str, by_itself: &str) -> String {
+pub(crate) fn order(app: &App, what: &str, by_itself: &str) -> String {
     let order = match (app.sort, app.reversed) {
         (None, false) => by_itself.to_owned(),
         (None, true) => format!("not {by_itself}"),
@@ -116,7 +116,7 @@ pub(super) fn order(app: &App, what: &str, by_itself: &str) -> String {
 }
 
 /// Draws lines of text a column away from the left.
-pub(super) fn lines(lines: &[(String, Level)], theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
+pub(crate) fn lines(lines: &[(String, Level)], theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let room = usize::from(area.width).saturating_sub(2);
     for (y, (text, level)) in (area.y..area.bottom()).zip(lines) {
         put(buf, area, area.x + 1, y, &shorten(text, room), theme.level(*level));
@@ -124,7 +124,7 @@ pub(super) fn lines(lines: &[(String, Level)], theme: &Theme, area: Rect, buf: &
 }
 
 /// Header and verdict; returns the cluster and the room below, if there is a cluster to show.
-pub(super) fn top<'a>(
+pub(crate) fn top<'a>(
     app: &'a App,
     theme: &Theme,
     area: Rect,
@@ -138,8 +138,8 @@ pub(super) fn top<'a>(
         tabs(app, theme, rest, buf);
         rest = below(rest, 1);
     }
-    let said = verdict::lines(app, theme, usize::from(area.width), lines);
-    let rest = below(rest, verdict::draw(&said, rest, buf));
+    let said = health_summary::lines(app, theme, usize::from(area.width), lines);
+    let rest = below(rest, health_summary::draw(&said, rest, buf));
     let Some(cluster) = app.cluster() else {
         let keys = hints(app, usize::from(area.width), with_tabs);
         put(buf, area, area.x, area.bottom() - 1, &keys, theme.dim());
@@ -148,7 +148,7 @@ pub(super) fn top<'a>(
     Some((cluster, rest))
 }
 
-pub(super) fn boxes(
+pub(crate) fn boxes(
     app: &App,
     bands: &[Band],
     with_tabs: bool,
@@ -161,7 +161,7 @@ pub(super) fn boxes(
 }
 
 /// Draws the views there are, the open one in brackets, into the first line of `area`.
-pub(super) fn tabs(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
+pub(crate) fn tabs(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let open = |screens: &[Screen]| screens.contains(&app.screen);
     let views = [
         ("1Overview", Action::Overview, open(&[Screen::Overview])),
@@ -187,7 +187,7 @@ pub(super) fn tabs(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
 }
 
 /// What was true at the last sample is dimmed when it no longer is; header and verdict are not.
-pub(super) fn outdated(app: &App, body: Rect, buf: &mut Canvas<'_>) {
+pub(crate) fn outdated(app: &App, body: Rect, buf: &mut Canvas<'_>) {
     if app.stale() {
         fade(body, buf);
     }
@@ -195,7 +195,7 @@ pub(super) fn outdated(app: &App, body: Rect, buf: &mut Canvas<'_>) {
 
 /// The most used keys, as many as `room` holds; those of the views only where they have no line of
 /// their own.
-pub(super) fn hints(app: &App, room: usize, with_tabs: bool) -> String {
+pub(crate) fn hints(app: &App, room: usize, with_tabs: bool) -> String {
     let is_open = |action| {
         let views = [
             (Action::Overview, Screen::Overview),

@@ -1,36 +1,36 @@
-//! Boxes that share their borders, as `├─ Title ──┬─ Title ──┤`.
+//! Boxes that share their borders, such as `├─ Title ──┬─ Title ──┤`.
 
-use super::canvas::Canvas;
-use super::text::{put, shorten};
-use super::theme::Theme;
+use crate::view::canvas::Canvas;
+use crate::view::text::{put, shorten};
+use crate::view::theme::Theme;
 use ratatui::layout::Rect;
 use ratatui::style::Style;
 
 /// One row of boxes: their titles, and the number of lines inside.
 #[derive(Debug)]
-pub(super) struct Band {
-    pub(super) titles: Vec<String>,
-    pub(super) height: u16,
+pub(crate) struct Band {
+    pub(crate) titles: Vec<String>,
+    pub(crate) height: u16,
     /// Columns inside the left of two; half of all if not given.
     left: Option<u16>,
 }
 
 impl Band {
-    pub(super) fn one(title: impl Into<String>, height: u16) -> Self {
+    pub(crate) fn one(title: impl Into<String>, height: u16) -> Self {
         Self { titles: vec![title.into()], height, left: None }
     }
 
     /// Several beside each other, all as wide.
-    pub(super) fn row(titles: Vec<String>, height: u16) -> Self {
+    pub(crate) fn row(titles: Vec<String>, height: u16) -> Self {
         Self { titles, height, left: None }
     }
 
-    pub(super) fn two(left: impl Into<String>, right: impl Into<String>, height: u16) -> Self {
+    pub(crate) fn two(left: impl Into<String>, right: impl Into<String>, height: u16) -> Self {
         Self { titles: vec![left.into(), right.into()], height, left: None }
     }
 
     /// The same with so many columns inside the left one.
-    pub(super) fn with_left(self, columns: u16) -> Self {
+    pub(crate) fn with_left(self, columns: u16) -> Self {
         Self { left: Some(columns), ..self }
     }
 
@@ -46,13 +46,13 @@ impl Band {
 }
 
 /// Lines that `bands` fill, borders included.
-pub(super) fn height(bands: &[Band]) -> u16 {
+pub(crate) fn height(bands: &[Band]) -> u16 {
     bands.iter().map(|band| band.height + 1).sum::<u16>() + 1
 }
 
 /// Draws the borders, with `foot` in the last, and returns what is inside, from left to right and
 /// top to bottom.
-pub(super) fn draw(
+pub(crate) fn draw(
     area: Rect,
     bands: &[Band],
     foot: &str,

@@ -1,11 +1,11 @@
-//! The first line: which cluster, seen through whom, and how fresh that is.
+//! The header line: cluster name, connected node and age of the data.
 
-use super::canvas::Canvas;
-use super::number::{clock, duration};
-use super::text::{put, width};
-use super::theme::{Theme, sign};
 use crate::app::{App, Link, Rights};
 use crate::state::{Cluster, Level};
+use crate::view::canvas::Canvas;
+use crate::view::number::{clock, duration};
+use crate::view::text::{put, width};
+use crate::view::theme::{Theme, sign};
 use ratatui::layout::Rect;
 use ratatui::style::{Modifier, Style};
 
@@ -17,7 +17,7 @@ struct Piece {
 }
 
 /// Draws the header into the first line of `area`.
-pub(super) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
+pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let (mut left, mut right) = (left(app, theme), right(app, theme, usize::from(area.width)));
     let room = usize::from(area.width);
     while total(&left, &right) > room && drop_one(&mut left, &mut right) {}

@@ -1,11 +1,11 @@
-//! The verdict in words: what is, what it means, what to do.
+//! The health summary: the current state, its consequences and the suggested action.
 
-use super::canvas::Canvas;
-use super::number::{UNKNOWN, duration, duration_short};
-use super::text::{put, width, wrap};
-use super::theme::{Theme, sign};
 use crate::app::{App, Link};
 use crate::state::{Cluster, Level, Node};
+use crate::view::canvas::Canvas;
+use crate::view::number::{UNKNOWN, duration, duration_short};
+use crate::view::text::{put, width, wrap};
+use crate::view::theme::{Theme, sign};
 use proto::v1::NodeState;
 use ratatui::layout::Rect;
 use ratatui::style::Style;
@@ -14,14 +14,14 @@ const IMPACT: &str = "  impact  ";
 const WHY: &str = "  why     ";
 
 /// A line and how it looks.
-pub(super) struct Line {
+pub(crate) struct Line {
     text: String,
     style: Style,
 }
 
 /// The verdict as lines of `room` columns: headline in at most `lines[0]`, impact in `lines[1]`,
 /// next step in `lines[2]`.
-pub(super) fn lines(app: &App, theme: &Theme, room: usize, lines: [usize; 3]) -> Vec<Line> {
+pub(crate) fn lines(app: &App, theme: &Theme, room: usize, lines: [usize; 3]) -> Vec<Line> {
     let said = say(app);
     let head = format!("{} {}", sign(said.level), said.headline);
     let mut out = Vec::new();
@@ -43,7 +43,7 @@ pub(super) fn lines(app: &App, theme: &Theme, room: usize, lines: [usize; 3]) ->
 }
 
 /// Draws `lines` from the top of `area`; returns how many it drew.
-pub(super) fn draw(lines: &[Line], area: Rect, buf: &mut Canvas<'_>) -> u16 {
+pub(crate) fn draw(lines: &[Line], area: Rect, buf: &mut Canvas<'_>) -> u16 {
     let mut drawn = 0;
     for line in lines.iter().take(usize::from(area.height)) {
         put(buf, area, area.x, area.y + drawn, &line.text, line.style);
@@ -126,7 +126,7 @@ fn or_unknown(text: &str) -> &str {
 }
 
 /// `▲ n7 3m`: the sign of the verdict and the first problem, in `room` columns.
-pub(super) fn glance(app: &App, room: usize) -> (Level, String) {
+pub(crate) fn glance(app: &App, room: usize) -> (Level, String) {
     let (level, forms) = glance_forms(app);
     let forms = forms.into_iter().map(|form| format!("{} {form}", sign(level)));
     let fits = forms.into_iter().find(|form| width(form) <= room);

@@ -1,12 +1,12 @@
-//! Latencies over time: a column for each moment, a row for some latencies, darker the more of the
-//! requests of that moment were so slow. What a quantile hides, such as two humps, is seen.
+//! A latency heatmap with a column per interval and a row per latency range. It reveals what
+//! quantiles hide, such as a bimodal distribution.
 
-use super::canvas::Canvas;
-use super::number::latency;
-use super::text::{put, width};
-use super::theme::Theme;
 use crate::event::Target;
 use crate::state::{Cluster, Level, Slices, Window};
+use crate::view::canvas::Canvas;
+use crate::view::number::latency;
+use crate::view::text::{put, width};
+use crate::view::theme::Theme;
 use proto::histogram::lower_bound;
 use ratatui::layout::Rect;
 
@@ -17,7 +17,7 @@ const SCALE: u16 = 7;
 const SHADES: [(f64, &str); 4] = [(0.5, "█"), (0.2, "▓"), (0.05, "▒"), (0.0, "░")];
 
 /// Draws gets, or puts, of the last while.
-pub(super) fn render(
+pub(crate) fn render(
     cluster: &Cluster,
     window: Window,
     puts: bool,

@@ -1,9 +1,9 @@
-//! What a plan does, in the words that kvctl has for it.
+//! Lays out the text of a plan for the change dialog.
 
-use super::number::{bytes, duration, percent};
-use super::screen::Said;
-use super::theme::sign;
+use super::chrome::Said;
 use crate::state::Level;
+use crate::view::number::{bytes, duration, percent};
+use crate::view::theme::sign;
 use proto::v1::{Plan, PlanLoss, PlanNode};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 const DATA_LOSS: &str = "data-loss";
 
 /// All of it: changes, what they move, how safe that is, what is lost, who has what afterwards.
-pub(super) fn lines(plan: &Plan) -> Said {
+pub(crate) fn lines(plan: &Plan) -> Said {
     let plain = |text: String| (text, Level::Ok);
     let mut said: Said = plan.lines.iter().cloned().map(plain).collect();
     said.extend(facts(plan).into_iter().map(|(name, text)| plain(format!("{name:<7} {text}"))));
@@ -119,12 +119,12 @@ fn nodes(plan: &Plan) -> Vec<String> {
     let head = ["node", "share", "copies", "data after", "disk after"].map(str::to_owned);
     let rows: Vec<_> = [head].into_iter().chain(nodes.iter().map(row)).collect();
     let widths = [0, 1, 2, 3, 4].map(|at| {
-        let cells = rows.iter().map(|row| super::text::width(&row[at]));
+        let cells = rows.iter().map(|row| crate::view::text::width(&row[at]));
         cells.max().unwrap_or(0)
     });
     let line = |row: [String; 5]| {
         let cells = row.into_iter().zip(widths).map(|(cell, width)| {
-            let gap = width.saturating_sub(super::text::width(&cell));
+            let gap = width.saturating_sub(crate::view::text::width(&cell));
             cell + &" ".repeat(gap)
         });
         cells.collect::<Vec<_>>().join("  ").trim_end().to_owned()

@@ -1,12 +1,12 @@
-//! Requests of the whole cluster: rates, latencies, and how they went lately.
+//! Cluster-wide request rates and latencies, with their recent history.
 
-use super::canvas::Canvas;
 use super::chart::when;
-use super::number::{UNKNOWN, latency, rate_per_s};
-use super::text::{put, width};
-use super::theme::{SPARKS, Theme, sign};
 use crate::app::App;
 use crate::state::{Cluster, Level, Millis, Rates, Slices, Window};
+use crate::view::canvas::Canvas;
+use crate::view::number::{UNKNOWN, latency, rate_per_s};
+use crate::view::text::{put, width};
+use crate::view::theme::{SPARKS, Theme, sign};
 use ratatui::layout::Rect;
 use ratatui::style::Style;
 
@@ -20,7 +20,7 @@ type Rate = fn(&Rates) -> f64;
 const RATE_WIDTH: usize = 7;
 
 /// Title of the box; it tells when not every node could be counted.
-pub(super) fn title(app: &App, cluster: &Cluster) -> String {
+pub(crate) fn title(app: &App, cluster: &Cluster) -> String {
     let (counted, nodes) = (cluster.totals().1, cluster.nodes.len());
     let when = when(app);
     if counted == nodes || counted == 0 {
@@ -30,7 +30,7 @@ pub(super) fn title(app: &App, cluster: &Cluster) -> String {
 }
 
 /// Draws the box's inside.
-pub(super) fn render(
+pub(crate) fn render(
     app: &App,
     cluster: &Cluster,
     theme: &Theme,
@@ -64,7 +64,7 @@ pub(super) fn render(
 }
 
 /// The rates in one line, as `get 1.52k/s p99 4.1ms`, as far as `room` goes.
-pub(super) fn brief(app: &App, cluster: &Cluster, room: usize) -> String {
+pub(crate) fn brief(app: &App, cluster: &Cluster, room: usize) -> String {
     let rates = cluster.totals().0;
     let parts = [
         format!("get {}", rate_per_s(rates.map(|r| r.gets))),
@@ -93,7 +93,7 @@ fn latencies(app: &App, cluster: &Cluster, puts: bool, area: Rect) -> String {
     format!("p50 {:>6}  {p99}", quantile(app, cluster, puts, 0.5))
 }
 
-pub(super) fn quantile(app: &App, cluster: &Cluster, puts: bool, q: f64) -> String {
+pub(crate) fn quantile(app: &App, cluster: &Cluster, puts: bool, q: f64) -> String {
     let to = cluster.received_at;
     let from = to.saturating_sub(LATENCY_SPAN.max(2 * app.interval));
     let micros = match puts {
@@ -114,7 +114,7 @@ fn slices(app: &App, cluster: &Cluster, columns: usize, what: Rate) -> Vec<Optio
 }
 
 /// Heights relative to the most; a space where nothing is known.
-pub(super) fn sparkline(slices: &[Option<f64>]) -> String {
+pub(crate) fn sparkline(slices: &[Option<f64>]) -> String {
     let most = slices.iter().flatten().copied().fold(0.0, f64::max);
     let top = (SPARKS.len() - 1) as f64;
     let height = |value: f64| {

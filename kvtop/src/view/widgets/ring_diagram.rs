@@ -1,10 +1,10 @@
-//! The ring as a picture: a circle for first copies, one around it for second ones, and so on. Each
-//! node has its hue; the selected one is in full colour.
+//! Draws the ring as concentric circles, one per replica rank. Each node has its own hue, and the
+//! selected node is highlighted.
 
-use super::canvas::Canvas;
-use super::theme::Theme;
 use crate::event::Target;
 use crate::state::{Cluster, Member, Millis, Node, Ring, Uid};
+use crate::view::canvas::Canvas;
+use crate::view::theme::Theme;
 use proto::v1::NodeState;
 use ratatui::layout::Rect;
 use ratatui::style::{Color, Style};
@@ -31,7 +31,7 @@ const SEVERAL: usize = 4;
 const BEAT: Millis = 500;
 
 /// A square of dots, two to a cell one above the other, around the middle of some room.
-pub(super) struct Picture<'a> {
+pub(crate) struct Picture<'a> {
     ring: &'a Ring,
     theme: &'a Theme,
     /// By slot: who it is, and its colour.
@@ -46,7 +46,7 @@ pub(super) struct Picture<'a> {
 
 impl<'a> Picture<'a> {
     /// `None` where it would be too small, or has no colours.
-    pub(super) fn fitting(
+    pub(crate) fn fitting(
         ring: &'a Ring,
         cluster: &'a Cluster,
         subject: &Uid,
@@ -97,7 +97,7 @@ impl<'a> Picture<'a> {
     }
 
     /// Draws it; a click selects the node whose copy is there.
-    pub(super) fn draw(&self, buf: &mut Canvas<'_>) {
+    pub(crate) fn draw(&self, buf: &mut Canvas<'_>) {
         for row in 0..self.area.height {
             for column in 0..self.area.width {
                 let dots = [0, 1].map(|half| self.dot(column, 2 * row + half));
@@ -109,7 +109,7 @@ impl<'a> Picture<'a> {
                     [None, Some(below)] => ("▄", Style::new().fg(below)),
                 };
                 let (x, y) = (self.area.x + column, self.area.y + row);
-                super::text::put(buf, self.area, x, y, sign, style);
+                crate::view::text::put(buf, self.area, x, y, sign, style);
                 let here = dots.into_iter().flatten().map(|(_, slot)| slot).next();
                 if let Some(node) = here.and_then(|slot| self.nodes[slot]) {
                     buf.spot(Rect::new(x, y, 1, 1), Target::Node(node.uid.clone()));
@@ -119,7 +119,7 @@ impl<'a> Picture<'a> {
     }
 
     /// Room inside the innermost circle.
-    pub(super) fn inside(&self) -> Rect {
+    pub(crate) fn inside(&self) -> Rect {
         let side = |length: u16| (f64::from(length) * HOLE * 0.72) as u16;
         let (width, height) = (side(self.area.width), side(self.area.height));
         Rect {
@@ -184,7 +184,7 @@ impl<'a> Picture<'a> {
 }
 
 /// The hue of a node: by its place among all, whatever they are sorted by.
-pub(super) fn hue(cluster: &Cluster, uid: &Uid, theme: &Theme, strength: f64) -> Color {
+pub(crate) fn hue(cluster: &Cluster, uid: &Uid, theme: &Theme, strength: f64) -> Color {
     let place = cluster.nodes.iter().position(|node| node.uid == *uid).unwrap_or(0);
     theme.hue(place, cluster.nodes.len(), strength)
 }

@@ -1,16 +1,16 @@
-//! The ring: how many live copies its partitions have, and where they are few.
+//! The number of live copies per partition, and the location of under-replicated partitions.
 
-use super::canvas::Canvas;
-use super::number::percent;
-use super::text::{put, width};
-use super::theme::{Theme, sign};
 use crate::state::{Cluster, Copies, Level};
+use crate::view::canvas::Canvas;
+use crate::view::number::percent;
+use crate::view::text::{put, width};
+use crate::view::theme::{Theme, sign};
 use ratatui::layout::Rect;
 use ratatui::style::Style;
 use std::ops::Range;
 
 /// Title of the box that counts live copies.
-pub(super) fn copies_title(cluster: &Cluster) -> String {
+pub(crate) fn copies_title(cluster: &Cluster) -> String {
     match cluster.copies() {
         Some(copies) => format!("Live copies of {} partitions", copies.partitions()),
         None => "Live copies".into(),
@@ -18,12 +18,12 @@ pub(super) fn copies_title(cluster: &Cluster) -> String {
 }
 
 /// Lines that box wants.
-pub(super) fn copies_wanted(cluster: &Cluster) -> u16 {
+pub(crate) fn copies_wanted(cluster: &Cluster) -> u16 {
     cluster.copies().map_or(1, |copies| copies.n as u16 + 1)
 }
 
 /// Draws a line for each number of live copies, the best first.
-pub(super) fn copies(cluster: &Cluster, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
+pub(crate) fn copies(cluster: &Cluster, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let Some(copies) = cluster.copies() else {
         put(buf, area, area.x + 1, area.y, "? no partitions", theme.dim());
         return;
@@ -34,7 +34,7 @@ pub(super) fn copies(cluster: &Cluster, theme: &Theme, area: Rect, buf: &mut Can
 }
 
 /// The counts in one line, `copies 3/3 96  2/3 ▲ 32`, leaving out what there is none of.
-pub(super) fn brief(cluster: &Cluster) -> String {
+pub(crate) fn brief(cluster: &Cluster) -> String {
     let Some(copies) = cluster.copies() else {
         return "copies ?".into();
     };
@@ -51,7 +51,7 @@ pub(super) fn brief(cluster: &Cluster) -> String {
 }
 
 /// Title of the strip, with its legend as far as `room` goes.
-pub(super) fn strip_title(cluster: &Cluster, area_width: u16, rows: u16, room: usize) -> String {
+pub(crate) fn strip_title(cluster: &Cluster, area_width: u16, rows: u16, room: usize) -> String {
     let Some(copies) = cluster.copies() else {
         return "Ring".into();
     };
@@ -64,22 +64,22 @@ pub(super) fn strip_title(cluster: &Cluster, area_width: u16, rows: u16, room: u
 }
 
 /// Lines in which every partition has its own cell.
-pub(super) fn strip_wanted(cluster: &Cluster, width: u16) -> u16 {
+pub(crate) fn strip_wanted(cluster: &Cluster, width: u16) -> u16 {
     rows_wanted(cluster.view.live_copies.len(), width)
 }
 
 /// The same for so many partitions.
-pub(super) fn rows_wanted(partitions: usize, width: u16) -> u16 {
+pub(crate) fn rows_wanted(partitions: usize, width: u16) -> u16 {
     u16::try_from(partitions.div_ceil(per_row(width))).unwrap_or(u16::MAX).max(1)
 }
 
 /// Partitions a cell stands for.
-pub(super) fn each(partitions: usize, width: u16, rows: u16) -> usize {
+pub(crate) fn each(partitions: usize, width: u16, rows: u16) -> usize {
     partitions.div_ceil(cells(partitions, width, rows).max(1))
 }
 
 /// Draws the ring as rows of cells, each the worst of its partitions.
-pub(super) fn strip(cluster: &Cluster, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
+pub(crate) fn strip(cluster: &Cluster, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let (Some(copies), false) = (cluster.copies(), area.is_empty()) else {
         return;
     };
@@ -92,7 +92,7 @@ pub(super) fn strip(cluster: &Cluster, theme: &Theme, area: Rect, buf: &mut Canv
 
 /// Draws a ring of so many partitions as rows of cells; `cell` is asked for the sign of each, which
 /// stands for a range of them.
-pub(super) fn draw_cells(
+pub(crate) fn draw_cells(
     partitions: usize,
     theme: &Theme,
     area: Rect,

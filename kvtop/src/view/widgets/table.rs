@@ -1,12 +1,11 @@
-//! A row for each node, or for something else: as many columns as fit, the least important go
-//! first.
+//! A table that drops its least important columns first when space is short.
 
-use super::canvas::Canvas;
-use super::text::{put, width};
-use super::theme::Theme;
 use crate::app::App;
 use crate::event::Target;
 use crate::state::{Cluster, Level, Millis, Node, Sort};
+use crate::view::canvas::Canvas;
+use crate::view::text::{put, width};
+use crate::view::theme::Theme;
 use proto::v1::NodeState;
 use ratatui::layout::Rect;
 use ratatui::style::{Modifier, Style};
@@ -15,41 +14,41 @@ use ratatui::style::{Modifier, Style};
 const GAP: usize = 2;
 
 /// What a cell may look at besides its node.
-pub(super) struct At<'a> {
+pub(crate) struct At<'a> {
     /// Now, on the viewpoint's clock.
-    pub(super) now: Millis,
+    pub(crate) now: Millis,
     /// Now, on this machine's.
-    pub(super) shown: Millis,
-    pub(super) cluster: &'a Cluster,
+    pub(crate) shown: Millis,
+    pub(crate) cluster: &'a Cluster,
     /// The column that rows are sorted by, and whether from its other end.
     sort: Option<(Sort, bool)>,
 }
 
 impl<'a> At<'a> {
-    pub(super) fn of(app: &App, cluster: &'a Cluster) -> Self {
+    pub(crate) fn of(app: &App, cluster: &'a Cluster) -> Self {
         let shown = app.shown_now();
         let sort = app.sort.map(|sort| (sort, app.reversed));
         Self { now: cluster.viewpoint_now(shown), shown, cluster, sort }
     }
 }
 
-pub(super) struct Column<Row = Node> {
-    pub(super) title: &'static str,
+pub(crate) struct Column<Row = Node> {
+    pub(crate) title: &'static str,
     /// The greatest goes first when it gets narrow; 0 stays.
-    pub(super) rank: u8,
+    pub(crate) rank: u8,
     /// Width it has even when its content is short, so that columns do not wander.
-    pub(super) least: usize,
-    pub(super) right: bool,
-    pub(super) cell: fn(&Row, &At<'_>) -> (String, Level),
+    pub(crate) least: usize,
+    pub(crate) right: bool,
+    pub(crate) cell: fn(&Row, &At<'_>) -> (String, Level),
 }
 
 /// Lines that have a row for every node, and the head.
-pub(super) fn wanted(app: &App) -> u16 {
+pub(crate) fn wanted(app: &App) -> u16 {
     u16::try_from(app.nodes().len()).unwrap_or(u16::MAX - 2) + 1
 }
 
 /// Draws the nodes in their order on screen into `area`.
-pub(super) fn render(
+pub(crate) fn render(
     app: &App,
     cluster: &Cluster,
     columns: &'static [Column],
@@ -81,19 +80,19 @@ pub(super) fn render(
 }
 
 /// Rows that are no nodes, shown from number `from` on.
-pub(super) struct List<'a, Row: 'static> {
-    pub(super) rows: &'a [Row],
-    pub(super) from: usize,
+pub(crate) struct List<'a, Row: 'static> {
+    pub(crate) rows: &'a [Row],
+    pub(crate) from: usize,
     /// The row that is marked, and always visible.
-    pub(super) chosen: Option<usize>,
+    pub(crate) chosen: Option<usize>,
     /// What they are.
-    pub(super) what: &'static str,
-    pub(super) columns: &'static [Column<Row>],
+    pub(crate) what: &'static str,
+    pub(crate) columns: &'static [Column<Row>],
 }
 
 impl<Row> List<'_, Row> {
     /// Draws as many as there are lines, and how many there are besides.
-    pub(super) fn draw(&self, at: &At<'_>, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
+    pub(crate) fn draw(&self, at: &At<'_>, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
         let room = usize::from(area.height).saturating_sub(1);
         let fits = self.rows.len() <= room;
         let taken = if fits { self.rows.len() } else { room.saturating_sub(1) };

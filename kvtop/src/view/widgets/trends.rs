@@ -1,15 +1,15 @@
-//! How things went lately: a chart for each thing that tells, as many as there is room for.
+//! Charts of recent metrics, as many as fit.
 
-use super::canvas::Canvas;
 use super::chart::{Chart, slices, title};
 use super::frame::Band;
-use super::number::{UNKNOWN, count, duration, latency, rate, rate_per_s};
-use super::requests::quantile;
-use super::theme::{Theme, sign};
+use super::request_rates::quantile;
 use crate::app::App;
 use crate::state::{
-    Cluster, Course, Gauges, Level, Load, Measure, Millis, Node, Rates, Slices, Window,
+    Cluster, Gauges, Level, Load, Measure, Millis, Node, NodeSeries, Rates, Slices, Window,
 };
+use crate::view::canvas::Canvas;
+use crate::view::number::{UNKNOWN, count, duration, latency, rate, rate_per_s};
+use crate::view::theme::{Theme, sign};
 use ratatui::layout::Rect;
 
 /// Charts beside each other.
@@ -19,7 +19,7 @@ const COLUMNS: usize = 4;
 const LINES: (u16, u16) = (3, 9);
 
 /// Some charts of the same time, the most important first.
-pub(super) struct Trends<'a> {
+pub(crate) struct Trends<'a> {
     cluster: &'a Cluster,
     window: Window,
     marked: (Millis, Millis),
@@ -44,7 +44,7 @@ enum Shows<'a> {
     Gauge(fn(&Gauges) -> Option<f64>),
     /// The same in percent.
     Part(fn(&Gauges) -> Option<f64>),
-    Node(Option<&'a Course>, Measure),
+    Node(Option<&'a NodeSeries>, Measure),
 }
 
 impl<'a> Trends<'a> {
@@ -55,7 +55,7 @@ impl<'a> Trends<'a> {
     }
 
     /// Of the whole cluster.
-    pub(super) fn of_cluster(app: &App, cluster: &'a Cluster) -> Self {
+    pub(crate) fn of_cluster(app: &App, cluster: &'a Cluster) -> Self {
         let slowest = |puts| quantile(app, cluster, puts, 0.99);
         let last = cluster.measured();
         let [gets, puts, failures, _] = requests(cluster);
@@ -78,18 +78,18 @@ impl<'a> Trends<'a> {
     }
 
     /// Of what requests tell.
-    pub(super) fn of_requests(app: &App, cluster: &'a Cluster) -> Self {
+    pub(crate) fn of_requests(app: &App, cluster: &'a Cluster) -> Self {
         Self::new(app, cluster, requests(cluster).into())
     }
 
     /// Of what is missing somewhere.
-    pub(super) fn of_lag(app: &App, cluster: &'a Cluster) -> Self {
+    pub(crate) fn of_lag(app: &App, cluster: &'a Cluster) -> Self {
         Self::new(app, cluster, vec![worst_lag(cluster), kept_for_others(cluster)])
     }
 
     /// Of one node.
-    pub(super) fn of_node(app: &App, cluster: &'a Cluster, node: &Node) -> Self {
-        let course = cluster.course(node);
+    pub(crate) fn of_node(app: &App, cluster: &'a Cluster, node: &Node) -> Self {
+        let series = cluster.series(node);
         let load =
             |text: fn(&Load) -> String| node.load.as_ref().map_or_else(|| UNKNOWN.to_owned(), text);
         let none_or = |micros: Option<u64>| micros.map_or_else(|| "-".into(), latency);
@@ -102,7 +102,7 @@ impl<'a> Trends<'a> {
         let now = cluster.view.observed_at_ms;
         let (lag, lag_level) = super::cells::lag_cell(node.lag(), now);
         let trend =
-            |name, now, what, words| Trend::new(name, now, Shows::Node(course, what), words);
+            |name, now, what, words| Trend::new(name, now, Shows::Node(series, what), words);
         let mut all = vec![
             trend("Gets", load(|it| rate(it.rates.gets) + "/s"), Measure::Gets, rate as Words),
             trend("Puts", load(|it| rate(it.rates.puts) + "/s"), Measure::Puts, rate),
@@ -119,7 +119,7 @@ impl<'a> Trends<'a> {
     }
 
     /// Bands of charts that fit into so many lines, borders included.
-    pub(super) fn bands(&self, width: u16, lines: u16) -> Vec<Band> {
+    pub(crate) fn bands(&self, width: u16, lines: u16) -> Vec<Band> {
         let columns = self.all.len().clamp(1, COLUMNS);
         let rows = (lines / (LINES.0 + 1)).min(self.all.len().div_ceil(columns) as u16);
         if rows == 0 {
@@ -138,7 +138,7 @@ impl<'a> Trends<'a> {
     }
 
     /// Draws the charts of these bands into what is inside of them.
-    pub(super) fn draw(&self, theme: &Theme, inside: &[Rect], buf: &mut Canvas<'_>) {
+    pub(crate) fn draw(&self, theme: &Theme, inside: &[Rect], buf: &mut Canvas<'_>) {
         for (trend, area) in self.all.iter().zip(inside) {
             let slices = slices(self.window, area.width);
             let chart = trend.chart(self.cluster, slices);
@@ -168,9 +168,9 @@ impl<'a> Trend<'a> {
                 chart.top = Some(100.0);
                 history.gauges(slices, what)
             }
-            Shows::Node(course, what) => {
+            Shows::Node(series, what) => {
                 chart.top = (what == Measure::Disk).then_some(100.0);
-                course.map(|course| course.slices(slices, what)).unwrap_or_default()
+                series.map(|series| series.slices(slices, what)).unwrap_or_default()
             }
         };
         chart

@@ -1,22 +1,23 @@
-//! `backup create`: reads the keyspaces, a few partitions at a time. Of a partition that an earlier backup
-//! has only what differs is read.
+//! `backup create`: reads the keyspaces a few partitions at a time. For a partition that an earlier
+//! backup contains, only the differences are read.
 
 use super::folder::{Folder, Found};
 use super::manifest::{Kept, Manifest, Part, Policy, Stored, create_file};
-use super::pace::Pace;
 use super::records::{self, Mark, Writer};
-use crate::commands::progress::{Progress, Tally};
-use crate::commands::scan::{Wanted, Whole};
+use super::throttle::Throttle;
+use crate::commands::data::scan::{Wanted, Whole};
 use crate::config::Settings;
 use crate::connection::{Connection, Kind, server_ms, timed};
 use crate::error::Failure;
 use crate::exit::Exit;
+use crate::key;
 use crate::output::note;
+use crate::output::progress::{Progress, Tally};
 use crate::value::{hex, size, verify};
-use crate::{key, natural};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use proto::natural;
 use proto::v1::{
     ClusterView, GetManyRequest, GetOutcome, GetReply, KeyspaceView, ScanItem, get_outcome,
 };
@@ -49,7 +50,7 @@ pub(super) async fn run(
     let before = if is_full { None } else { folder.newest(&cluster_id)? };
     let mut manifest = Manifest::new(view.name.clone(), cluster_id, folder.now_ms()?);
     let new = folder.begin()?;
-    let (pages, pace) = (Whole::new(connection), Pace::new(&view));
+    let (pages, throttle) = (Whole::new(connection), Throttle::new(&view));
     let (mut progress, mut tally) = (Progress::new(settings, "backup", None), Tally::default());
     for keyspace in keyspaces {
         let policy = Policy::of(&keyspace.keyspace.clone().unwrap_or_default());
@@ -57,14 +58,14 @@ pub(super) async fn run(
             settings: &Settings { keyspace: policy.name.clone(), ..settings.clone() },
             connection,
             pages: &pages,
-            pace: &pace,
+            throttle: &throttle,
             new: new.path(),
             before: before.as_ref().and_then(|before| earlier(before, &policy)),
             is_complete: AtomicBool::new(true),
         };
         let partitions = tokio::select! {
             partitions = copy.partitions(keyspace.partitions, &mut progress, &mut tally) => partitions,
-            never = pace.adapt(connection) => never,
+            never = throttle.adapt(connection) => never,
         };
         if partitions.is_err() {
             progress.finish();
@@ -124,7 +125,7 @@ struct Copying<'a> {
     settings: &'a Settings,
     connection: &'a Connection,
     pages: &'a Whole<'a>,
-    pace: &'a Pace,
+    throttle: &'a Throttle,
     new: &'a Path,
     before: Option<(&'a Path, &'a Kept)>,
     is_complete: AtomicBool,
@@ -140,7 +141,7 @@ impl Copying<'_> {
         let (mut waiting, mut copying) = (0..count, FuturesUnordered::new());
         let mut parts = Vec::new();
         loop {
-            let room = self.pace.parallel().saturating_sub(copying.len());
+            let room = self.throttle.parallel().saturating_sub(copying.len());
             copying.extend(waiting.by_ref().take(room).map(|number| self.partition(number)));
             let Some(copied) = copying.next().await else { break };
             let (part, read) = copied?;
@@ -194,7 +195,7 @@ impl Copying<'_> {
         loop {
             let asked = Instant::now();
             let mut page = self.pages.page(self.settings, &wanted, &cursor).await?;
-            tokio::time::sleep(self.pace.rest(asked.elapsed())).await;
+            tokio::time::sleep(self.throttle.rest(asked.elapsed())).await;
             page.items.retain(|item| !item.siblings.is_empty());
             self.is_complete.fetch_and(page.complete, Ordering::Relaxed);
             take(page.complete, page.items)?;

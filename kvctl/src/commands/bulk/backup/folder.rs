@@ -1,8 +1,8 @@
-//! Where backups are kept: a directory for each, named by the time it was made.
+//! The backup directory, which has one subdirectory per backup, named by creation time.
 
 use super::manifest::{self, DIRECTORY_MODE, Damaged, FILE_MODE, Manifest};
 use crate::advice;
-use crate::cli::{BackupCheck, Which};
+use crate::args::{BackupCheck, Which};
 use crate::config::Settings;
 use crate::error::Failure;
 use crate::exit::Exit;

@@ -1,4 +1,4 @@
-//! What a backup says of itself: `manifest.json`, which is written last.
+//! `manifest.json`, which describes a backup and is written last.
 
 use crate::error::Failure;
 use crate::exit::Exit;

@@ -1,8 +1,8 @@
-//! The files of a backup: lines as `dump` prints them, compressed. One without a value says that the key
-//! was deleted since the file before.
+//! Backup data files: compressed lines in the format of `dump`. A line without a value records that
+//! the key was deleted since the previous file.
 
 use super::manifest::{Part, Stored, create_file};
-use crate::commands::load::{Expiry, Item, Place, Value, Values};
+use crate::commands::bulk::load::{Expiry, Item, Place, Value, Values};
 use crate::context;
 use crate::error::Failure;
 use crate::exit::Exit;

@@ -1,12 +1,12 @@
-//! `backup restore`: makes keys hold what they held, in the cluster that was backed up or in another.
+//! `backup restore`: restores keys into the original cluster or another one.
 
 use super::folder::{self, Found};
 use super::manifest::Kept;
 use super::records::{Items, damaged};
 use super::verify;
-use crate::cli::{OnConflict, Which};
-use crate::commands::keyspaces;
-use crate::commands::load::{self, How, Source};
+use crate::args::{OnConflict, Which};
+use crate::commands::bulk::load::{self, How, Source};
+use crate::commands::topology::keyspaces;
 use crate::config::Settings;
 use crate::confirm::{Question, confirm};
 use crate::connection::Connection;

@@ -1,5 +1,5 @@
-//! How hard a backup works: as hard as it can, as long as the requests of others do not take much longer by it.
-//! (After LEDBAT, RFC 6817, which has a bulk transfer give way as soon as it is felt.)
+//! Adaptive throttle that slows a backup when the latency of other requests rises. It is modelled
+//! on LEDBAT (RFC 6817).
 
 use crate::connection::Connection;
 use proto::histogram::{BUCKETS, dense, quantile};
@@ -21,14 +21,14 @@ const REST: u32 = 3;
 
 /// How hard one backup works.
 #[derive(Debug)]
-pub(super) struct Pace {
+pub(super) struct Throttle {
     /// How many partitions are read at a time; 0: one, with rests.
     parallel: AtomicUsize,
     /// What requests took before it began, the 99th percentile; 0: there were none.
     before_us: u64,
 }
 
-impl Pace {
+impl Throttle {
     /// Begins gently, unless nobody asks for anything.
     pub(super) fn new(view: &ClusterView) -> Self {
         let hot = view.nodes.iter().filter_map(|node| node.stats.as_ref()?.hot.as_ref());

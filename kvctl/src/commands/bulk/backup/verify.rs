@@ -1,13 +1,13 @@
-//! `backup verify`: whether the files are still what was written.
+//! `backup verify`: checks the integrity of backup files.
 
 use super::folder::{self, Found};
 use super::manifest::Damaged;
-use crate::cli::Which;
+use crate::args::Which;
 use crate::config::Settings;
 use crate::error::Failure;
 use crate::exit::Exit;
+use crate::output::table::Table;
 use crate::output::{Answer, Envelope, note};
-use crate::table::Table;
 use crate::value::size;
 use schemars::JsonSchema;
 use serde::Serialize;

@@ -1,15 +1,15 @@
-//! `bench --clean`: deletes what runs have left that were interrupted, or were to leave it.
+//! `bench --clean`: deletes the keys left by interrupted runs and by `--keep`.
 
 use super::live::Live;
 use super::records::PREFIX;
-use crate::commands::delete::send;
-use crate::commands::scan::{self, Wanted};
+use crate::args::units::counted;
+use crate::commands::data::delete::send;
+use crate::commands::data::scan::{self, Wanted};
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::note;
-use crate::units::counted;
 use bytes::Bytes;
 use futures_util::{TryStreamExt, stream::iter};
 use proto::v1::DeleteRequest;

@@ -1,14 +1,14 @@
-//! The clients of a run: each has a connection of its own and one request at a time.
+//! Benchmark clients. Each has its own connection and one request in flight.
 
-use super::chance::Chance;
 use super::ledger::{Fault, Ledger, judge};
-use super::pace::Pace;
-use super::tally::Tally;
-use super::way::{Held, Manner, Way, lost};
+use super::rng::Rng;
+use super::schedule::Schedule;
+use super::stats::Stats;
+use super::transport::{RequestOptions, StoredValues, Transport, lost};
 use super::workload::{Next, Operation, Workload};
-use crate::commands::http;
 use crate::error::Failure;
 use crate::exit::Exit;
+use crate::http;
 use futures_util::StreamExt;
 use futures_util::stream::iter;
 use proto::client;
@@ -29,12 +29,12 @@ const PERSISTENCE: Duration = Duration::from_secs(30);
 
 /// What clients have in common.
 pub(super) struct Run {
-    pub manner: Manner,
+    pub options: RequestOptions,
     /// The same by the keyspace's R and W: for what is not measured.
-    pub usual: Manner,
+    pub usual: RequestOptions,
     pub workload: Workload,
     pub ledger: Ledger,
-    pub tally: Tally,
+    pub stats: Stats,
     pub verify: bool,
     /// Keys that did not hold what they should when all was over.
     pub doubtful: Mutex<Vec<(u64, Fault)>>,
@@ -53,7 +53,7 @@ pub(super) struct Client {
     number: usize,
     /// The node that it asks.
     node: usize,
-    way: Way,
+    transport: Transport,
 }
 
 /// What is done with every key.
@@ -72,15 +72,15 @@ impl Run {
         connected.into_iter().collect()
     }
 
-    async fn way(&self, node: usize) -> Result<Way, Failure> {
+    async fn transport(&self, node: usize) -> Result<Transport, Failure> {
         let address = &self.addresses[node];
         if let Some(http) = &self.http {
             let connected = http.connect(address).await;
-            return connected.map(Way::Http).map_err(|why| lost(&format!("{address} {why}")));
+            return connected.map(Transport::Http).map_err(|why| lost(&format!("{address} {why}")));
         }
         let addresses = std::slice::from_ref(address);
         let client = client::Client::connect_by(&self.dial, addresses, self.connect_timeout).await;
-        client.map(Way::Grpc).map_err(|error| lost(&error.to_string()))
+        client.map(Transport::Grpc).map_err(|error| lost(&error.to_string()))
     }
 }
 
@@ -89,8 +89,8 @@ impl Client {
         let nodes = run.addresses.len();
         let mut failure = lost("there is no node");
         for node in (0..nodes).map(|more| (number + more) % nodes) {
-            match run.way(node).await {
-                Ok(way) => return Ok(Self { run, number, node, way }),
+            match run.transport(node).await {
+                Ok(transport) => return Ok(Self { run, number, node, transport }),
                 Err(why) => failure = why,
             }
         }
@@ -98,16 +98,15 @@ impl Client {
     }
 
     /// Asks as the workload has it until the time is up, and counts what was due after `warm_up`.
-    pub(super) async fn measure(mut self, pace: Arc<Pace>, counted_from: Instant) -> Self {
-        let mut chance =
-            Chance::new(self.run.manner.records.run as u64 ^ (self.number as u64) << 32);
-        while let Some(due) = pace.next().await {
-            let next = self.run.workload.next(&mut chance, &self.run.ledger);
+    pub(super) async fn measure(mut self, schedule: Arc<Schedule>, counted_from: Instant) -> Self {
+        let mut rng = Rng::new(self.run.options.records.run as u64 ^ (self.number as u64) << 32);
+        while let Some(due) = schedule.next().await {
+            let next = self.run.workload.next(&mut rng, &self.run.ledger);
             let outcome = self.ask(next).await;
             let took = due.elapsed();
             let is_counted = due >= counted_from;
             if is_counted {
-                self.run.tally.count(self.number, |counts| match &outcome {
+                self.run.stats.count(self.number, |counts| match &outcome {
                     Ok(answer) => {
                         counts.answered(next.operation, took);
                         counts.siblings += u64::from(answer.siblings);
@@ -139,7 +138,7 @@ impl Client {
                 _ => (None, Seen::default()),
             };
             let put = run.ledger.begin(key);
-            self.way.put(&run.manner, (key, put), context).await?;
+            self.transport.put(&run.options, (key, put), context).await?;
             run.ledger.acknowledge(key, put);
             Ok(seen)
         };
@@ -150,9 +149,9 @@ impl Client {
         outcome
     }
 
-    async fn read(&mut self, key: u64) -> Result<(Held, Seen), Failure> {
+    async fn read(&mut self, key: u64) -> Result<(StoredValues, Seen), Failure> {
         let before = self.run.ledger.acknowledged(key);
-        let held = self.way.get(&self.run.manner, key).await?;
+        let held = self.transport.get(&self.run.options, key).await?;
         let fault = if self.run.verify { self.run.judge(key, before, &held) } else { None };
         if held.values.is_empty() && before > 0 && fault.is_none() {
             return Err(Failure::new(
@@ -170,8 +169,8 @@ impl Client {
         tokio::time::sleep(PAUSE).await;
         if matches!(failure.exit, Exit::Unreachable | Exit::TimedOut) {
             let next = (self.node + 1) % self.run.addresses.len();
-            if let Ok(way) = self.run.way(next).await {
-                self.way = way;
+            if let Ok(transport) = self.run.transport(next).await {
+                self.transport = transport;
             }
             self.node = next;
         }
@@ -210,16 +209,16 @@ impl Client {
         match chore {
             Chore::Load => {
                 let put = run.ledger.begin(key);
-                self.way.put(&run.usual, (key, put), None).await?;
+                self.transport.put(&run.usual, (key, put), None).await?;
                 run.ledger.acknowledge(key, put);
                 Ok(())
             }
             // A delete leaves a tombstone, also where nothing was.
             Chore::Delete if !run.ledger.is_tried(key) => Ok(()),
-            Chore::Delete => self.way.delete(&run.usual, run.usual.records.key(key)).await,
+            Chore::Delete => self.transport.delete(&run.usual, run.usual.records.key(key)).await,
             Chore::Check => {
                 let before = run.ledger.acknowledged(key);
-                let held = self.way.get(&run.usual, key).await?;
+                let held = self.transport.get(&run.usual, key).await?;
                 if let Some(fault) = run.judge(key, before, &held) {
                     let mut doubtful = run.doubtful.lock().unwrap_or_else(PoisonError::into_inner);
                     doubtful.push((key, fault));
@@ -238,8 +237,8 @@ struct Seen {
 }
 
 impl Run {
-    fn judge(&self, key: u64, before: u32, held: &Held) -> Option<Fault> {
-        let put_of = |value| self.manner.records.put_of(key, value);
+    fn judge(&self, key: u64, before: u32, held: &StoredValues) -> Option<Fault> {
+        let put_of = |value| self.options.records.put_of(key, value);
         let found: Vec<Option<u32>> = held.values.iter().map(|value| put_of(value)).collect();
         judge(before, &found)
     }

@@ -1,4 +1,4 @@
-//! What was put under each key and acknowledged, and so what a get may return.
+//! Tracks acknowledged puts per key to determine which values a get may return.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::SeqCst};
 

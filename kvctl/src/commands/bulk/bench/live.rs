@@ -1,8 +1,8 @@
-//! How far a run is: a bar on a terminal, dated lines elsewhere.
+//! Benchmark progress: a bar on a terminal, timestamped lines otherwise.
 
-use super::tally::Counts;
-use crate::commands::progress::Pace;
+use super::stats::Counts;
 use crate::config::Settings;
+use crate::output::progress::Schedule;
 use crate::time::{now_ms, time_of_day};
 use hdrhistogram::Histogram;
 use indicatif::{ProgressBar, ProgressStyle};
@@ -12,7 +12,7 @@ use std::time::Duration;
 /// Where it is shown.
 pub(super) enum Live {
     Bar(ProgressBar),
-    Lines(Pace),
+    Lines(Schedule),
     Nothing,
 }
 
@@ -23,7 +23,7 @@ impl Live {
             return Self::Nothing;
         }
         if !io::stderr().is_terminal() {
-            return Self::Lines(Pace::new());
+            return Self::Lines(Schedule::new());
         }
         let bar = ProgressBar::new(100);
         let style = ProgressStyle::with_template("{prefix:<10} {bar:32} {percent:>3}%  {msg}");
@@ -42,8 +42,8 @@ impl Live {
                 bar.set_position(percent);
                 bar.set_message(said.to_owned());
             }
-            Self::Lines(pace) => {
-                if pace.due(percent) {
+            Self::Lines(schedule) => {
+                if schedule.due(percent) {
                     let line = format!("{} {doing} {percent}% {said}", time_of_day(now_ms()));
                     let _ = writeln!(io::stderr(), "{}", line.trim_end());
                 }
@@ -90,7 +90,7 @@ pub(super) fn latency(us: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::bench::workload::Operation;
+    use crate::commands::bulk::bench::workload::Operation;
 
     #[test]
     fn latencies_have_three_digits() {

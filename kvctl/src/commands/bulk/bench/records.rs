@@ -1,7 +1,7 @@
-//! Values that say which put they are of, so that each can be checked byte for byte.
+//! Generates values that identify their put, so that reads can be verified byte for byte.
 
-use super::chance::Chance;
-use crate::cli::Sizes;
+use super::rng::Rng;
+use crate::args::Sizes;
 use bytes::Bytes;
 
 /// How keys begin that `bench` writes.
@@ -37,13 +37,13 @@ impl Records {
     /// What the put of this number leaves under a key. Nothing in it can be compressed.
     pub(super) fn value(&self, key: u64, put: u32) -> Bytes {
         let seed = u64::from(self.run) << 32 ^ u64::from(put);
-        let mut chance = Chance::new(Chance::new(seed).next() ^ key);
+        let mut rng = Rng::new(Rng::new(seed).next() ^ key);
         let Sizes { least, most } = self.sizes;
-        let length = least as usize + chance.below(u64::from(most - least) + 1) as usize;
+        let length = least as usize + rng.below(u64::from(most - least) + 1) as usize;
         let mut value = Vec::with_capacity(length + 12);
         value.extend(put.to_le_bytes());
         while value.len() < length {
-            value.extend(chance.next().to_le_bytes());
+            value.extend(rng.next().to_le_bytes());
         }
         value.truncate(length);
         value.into()

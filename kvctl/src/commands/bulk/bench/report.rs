@@ -1,23 +1,23 @@
-//! What a run found, for people and scripts.
+//! The benchmark report, as a table and as JSON.
 
 use super::clients::Run;
 use super::ledger::Fault;
 use super::live::{latency, quantile};
 use super::servers::Share;
 use super::sizes;
-use super::tally::Counts;
-use super::way::Manner;
+use super::stats::Counts;
+use super::transport::RequestOptions;
 use super::workload::Operation;
-use crate::cli;
+use crate::args;
+use crate::args::units::counted;
 use crate::config::Settings;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::keyspace::mode_name;
+use crate::output::table::{Cell, Table, Tone};
 use crate::output::{Answer, Envelope};
 use crate::printable::printable;
-use crate::table::{Cell, Table, Tone};
 use crate::time::for_people;
-use crate::units::counted;
 use clap::ValueEnum;
 use hdrhistogram::Histogram;
 use proto::v1::{ClusterView, Keyspace, Mode};
@@ -52,7 +52,7 @@ impl Verified {
 
 /// A run, as scripts read it.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(in crate::commands) struct Json {
+pub(crate) struct Json {
     mix: String,
     distribution: String,
     keyspace: String,
@@ -129,7 +129,7 @@ impl Measured {
     pub(super) fn print(
         &self,
         settings: &Settings,
-        args: &cli::Bench,
+        args: &args::Bench,
         run: &Run,
         view: &ClusterView,
         keyspace: &Keyspace,
@@ -144,8 +144,8 @@ impl Measured {
             distribution: name_of(&run.workload.distribution),
             keyspace: keyspace.name.clone(),
             n: keyspace.n,
-            r: run.manner.r.unwrap_or(keyspace.r),
-            w: run.manner.w.unwrap_or(keyspace.w),
+            r: run.options.r.unwrap_or(keyspace.r),
+            w: run.options.w.unwrap_or(keyspace.w),
             mode: mode_name(keyspace.mode()),
             protocol: if args.http { "http" } else { "grpc" },
             nodes: run.nodes.clone(),
@@ -173,9 +173,9 @@ impl Measured {
     }
 
     /// 11 if anything is wrong that was checked, 12 if requests failed.
-    pub(super) fn exit(&self, keyspace: &Keyspace, how: &Manner) -> Exit {
+    pub(super) fn exit(&self, keyspace: &Keyspace, options: &RequestOptions) -> Exit {
         let Counts { old, damaged, .. } = self.counts;
-        let (r, w) = (how.r.unwrap_or(keyspace.r), how.w.unwrap_or(keyspace.w));
+        let (r, w) = (options.r.unwrap_or(keyspace.r), options.w.unwrap_or(keyspace.w));
         // Elsewhere a get may miss the last put, as the keyspace is.
         let must_be_new = keyspace.mode() == Mode::Strict && r + w > keyspace.n;
         let is_wrong = self.verified.is_some_and(|it| it.lost + it.damaged > 0);
@@ -234,7 +234,7 @@ impl Measured {
         }
     }
 
-    fn heading(&self, settings: &Settings, args: &cli::Bench, data: &Json) -> String {
+    fn heading(&self, settings: &Settings, args: &args::Bench, data: &Json) -> String {
         let mut lines = vec![
             format!(
                 "mix {} of {} with {}, {}  keyspace {} N={} R={} W={} {}",
@@ -363,24 +363,29 @@ mod tests {
         let keyspace =
             Keyspace { n: 3, r: 2, w: 2, mode: Mode::Strict as i32, ..Default::default() };
         let sloppy = Keyspace { mode: Mode::Sloppy as i32, ..keyspace.clone() };
-        let sizes = cli::Sizes { least: 1, most: 1 };
-        let records = super::super::records::Records { run: 0, sizes };
-        let how =
-            |r| Manner { keyspace: String::new(), r, w: None, timeout: Duration::ZERO, records };
+        let sizes = args::Sizes { least: 1, most: 1 };
+        let records = crate::commands::bulk::bench::records::Records { run: 0, sizes };
+        let options = |r| RequestOptions {
+            keyspace: String::new(),
+            r,
+            w: None,
+            timeout: Duration::ZERO,
+            records,
+        };
         let good = Verified::new(3, &[]);
-        assert_eq!(measured(Some(good)).exit(&keyspace, &how(None)), Exit::Ok);
+        assert_eq!(measured(Some(good)).exit(&keyspace, &options(None)), Exit::Ok);
         let lost = Verified::new(3, &[(1, Fault::Old)]);
-        assert_eq!(measured(Some(lost)).exit(&sloppy, &how(None)), Exit::No);
+        assert_eq!(measured(Some(lost)).exit(&sloppy, &options(None)), Exit::No);
         let mut old = measured(Some(good));
         old.counts.found(Fault::Old);
-        assert_eq!(old.exit(&keyspace, &how(None)), Exit::No);
-        assert_eq!(old.exit(&sloppy, &how(None)), Exit::Ok, "there a get may miss it");
-        assert_eq!(old.exit(&keyspace, &how(Some(1))), Exit::Ok, "so it may with this R");
+        assert_eq!(old.exit(&keyspace, &options(None)), Exit::No);
+        assert_eq!(old.exit(&sloppy, &options(None)), Exit::Ok, "there a get may miss it");
+        assert_eq!(old.exit(&keyspace, &options(Some(1))), Exit::Ok, "so it may with this R");
         let failure = Failure::new(Exit::QuorumUnmet, "QUORUM_UNMET", "x");
         old.counts.failed(Operation::Put, &failure);
-        assert_eq!(old.exit(&sloppy, &how(None)), Exit::Partial);
+        assert_eq!(old.exit(&sloppy, &options(None)), Exit::Partial);
         let mut none = Measured { counts: Counts::new(), ..measured(None) };
         none.counts.failed(Operation::Put, &failure);
-        assert_eq!(none.exit(&sloppy, &how(None)), Exit::QuorumUnmet);
+        assert_eq!(none.exit(&sloppy, &options(None)), Exit::QuorumUnmet);
     }
 }

@@ -1,13 +1,13 @@
-//! Chance that a seed repeats, and the ways in which keys are chosen by it.
+//! A seeded random number generator and the key distributions based on it.
 
 /// How much more often the first keys are chosen, as YCSB has it.
 const SKEW: f64 = 0.99;
 
 /// Random numbers (SplitMix64): quick, good enough to choose by, and the same for the same seed.
 #[derive(Clone, Debug)]
-pub(super) struct Chance(u64);
+pub(super) struct Rng(u64);
 
-impl Chance {
+impl Rng {
     pub(super) fn new(seed: u64) -> Self {
         Self(seed)
     }
@@ -70,9 +70,9 @@ mod tests {
     fn keys_are_chosen_as_often_as_zipfs_law_says() {
         const KEYS: usize = 1000;
         const DRAWN: usize = 400_000;
-        let mut chance = Chance::new(7);
+        let mut rng = Rng::new(7);
         let mut drawn = [0_u32; KEYS];
-        (0..DRAWN).for_each(|_| drawn[chance.zipfian(KEYS as u64) as usize] += 1);
+        (0..DRAWN).for_each(|_| drawn[rng.zipfian(KEYS as u64) as usize] += 1);
         let weight = |rank: usize| (rank as f64 + 1.0).powf(-SKEW);
         let all: f64 = (0..KEYS).map(weight).sum();
         for ranks in [0..1, 1..2, 2..3, 3..10, 10..100, 100..KEYS] {
@@ -85,10 +85,10 @@ mod tests {
     proptest! {
         #[test]
         fn what_is_chosen_is_there(seed: u64, bound in 1_u64..u64::from(u32::MAX)) {
-            let mut chance = Chance::new(seed);
-            prop_assert!(chance.below(bound) < bound);
-            prop_assert!(chance.zipfian(bound) < bound);
-            prop_assert!((0.0..1.0).contains(&chance.ratio()));
+            let mut rng = Rng::new(seed);
+            prop_assert!(rng.below(bound) < bound);
+            prop_assert!(rng.zipfian(bound) < bound);
+            prop_assert!((0.0..1.0).contains(&rng.ratio()));
         }
     }
 }

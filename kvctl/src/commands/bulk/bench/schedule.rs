@@ -1,4 +1,4 @@
-//! When the next request is sent, and from when it counts.
+//! Schedules requests and defines the measurement window.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -8,8 +8,8 @@ use tokio::sync::Semaphore;
 /// Requests that are due are given out this often at most: a thread wakes no sooner.
 const STEP: Duration = Duration::from_micros(100);
 
-/// The clock that all clients of a run go by.
-pub(super) struct Pace {
+/// The request schedule shared by all clients of a run.
+pub(super) struct Schedule {
     started: Instant,
     /// What was due before that only warms up.
     counted_from: Instant,
@@ -26,7 +26,7 @@ struct Fixed {
     taken: AtomicU64,
 }
 
-impl Pace {
+impl Schedule {
     /// Begins now.
     pub(super) fn start(rate: Option<u32>, warm_up: Duration, length: Duration) -> Self {
         let started = Instant::now();
@@ -120,11 +120,11 @@ mod tests {
         let started = Instant::now();
         let fixed = Some(Fixed { rate: 100, due: Arc::clone(&due), taken: AtomicU64::new(0) });
         let until = started + Duration::from_millis(100);
-        let pace = Pace { started, counted_from: started, until, fixed };
-        assert_eq!(pace.next().await, Some(started));
-        assert_eq!(pace.next().await, Some(started + Duration::from_millis(10)));
+        let schedule = Schedule { started, counted_from: started, until, fixed };
+        assert_eq!(schedule.next().await, Some(started));
+        assert_eq!(schedule.next().await, Some(started + Duration::from_millis(10)));
         due.close();
-        assert_eq!((pace.next().await, pace.unsent()), (None, 8));
+        assert_eq!((schedule.next().await, schedule.unsent()), (None, 8));
     }
 
     #[tokio::test]
@@ -134,9 +134,9 @@ mod tests {
         let started = counted_from - Duration::from_millis(200);
         let fixed = Some(Fixed { rate: 100, due: Arc::clone(&due), taken: AtomicU64::new(0) });
         let until = counted_from + Duration::from_millis(100);
-        let pace = Pace { started, counted_from, until, fixed };
-        assert_eq!(pace.unsent(), 10);
-        assert_eq!(pace.next().await, Some(counted_from));
-        assert_eq!(pace.unsent(), 9);
+        let schedule = Schedule { started, counted_from, until, fixed };
+        assert_eq!(schedule.unsent(), 10);
+        assert_eq!(schedule.next().await, Some(counted_from));
+        assert_eq!(schedule.unsent(), 9);
     }
 }

@@ -1,6 +1,6 @@
-//! Processor time that the nodes' processes have used, as their metrics tell, and this one.
+//! Measures the CPU time of the nodes (from their metrics) and of this process.
 
-use crate::commands::http::Dial;
+use crate::http::Dial;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use hyper::Method;

@@ -1,4 +1,4 @@
-//! What requests took and how they ended, counted while they go on.
+//! Latency histograms and outcome counters.
 
 use super::ledger::Fault;
 use super::workload::Operation;
@@ -93,9 +93,9 @@ impl Counts {
 }
 
 /// Where clients count.
-pub(super) struct Tally(Vec<Mutex<Counts>>);
+pub(super) struct Stats(Vec<Mutex<Counts>>);
 
-impl Tally {
+impl Stats {
     pub(super) fn new() -> Self {
         Self((0..SHARDS).map(|_| Mutex::new(Counts::new())).collect())
     }
@@ -128,19 +128,19 @@ mod tests {
 
     #[test]
     fn what_is_counted_anywhere_is_told_once() {
-        let tally = Tally::new();
+        let stats = Stats::new();
         for client in 0..20 {
-            tally.count(client, |counts| counts.answered(Operation::Get, Duration::from_millis(5)));
+            stats.count(client, |counts| counts.answered(Operation::Get, Duration::from_millis(5)));
         }
         let failure = Failure::new(Exit::QuorumUnmet, "QUORUM_UNMET", "x");
-        tally.count(3, |counts| counts.failed(Operation::Put, &failure));
-        tally.count(4, |counts| counts.failed(Operation::Put, &failure));
+        stats.count(3, |counts| counts.failed(Operation::Put, &failure));
+        stats.count(4, |counts| counts.failed(Operation::Put, &failure));
         let mut all = Counts::new();
-        let recent = tally.drain(&mut all);
+        let recent = stats.drain(&mut all);
         assert_eq!((recent.of_all().len(), all.of(Operation::Get).len()), (20, 20));
         assert_eq!((all.failures(None), all.failures(Some(Operation::Get))), (2, 0));
-        tally.count(5, |counts| counts.answered(Operation::Put, Duration::from_secs(100_000)));
-        let recent = tally.drain(&mut all);
+        stats.count(5, |counts| counts.answered(Operation::Put, Duration::from_secs(100_000)));
+        let recent = stats.drain(&mut all);
         assert_eq!((recent.of_all().len(), all.of_all().len(), all.failures(None)), (1, 21, 2));
         assert!(all.of_all().max() >= 3_600_000_000, "longer than all that can be told");
     }

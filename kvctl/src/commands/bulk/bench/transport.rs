@@ -1,10 +1,10 @@
-//! One client's way to a node: gets, puts and deletes, over gRPC or HTTP, and what came of them.
+//! Sends one benchmark client's gets, puts and deletes over gRPC or HTTP.
 
 use super::records::Records;
-use crate::commands::http;
 use crate::connection::{server_ms, timed};
 use crate::error::Failure;
 use crate::exit::Exit;
+use crate::http;
 use crate::value::from_base64;
 use bytes::Bytes;
 use hyper::{Method, StatusCode};
@@ -22,14 +22,14 @@ const CONTEXT: &str = "kvd-context";
 
 /// What a key holds.
 #[derive(Debug, Default)]
-pub(super) struct Held {
+pub(super) struct StoredValues {
     pub values: Vec<Bytes>,
     pub context: Bytes,
 }
 
 /// What all requests of a run have in common.
 #[derive(Clone, Debug)]
-pub(super) struct Manner {
+pub(super) struct RequestOptions {
     pub keyspace: String,
     pub r: Option<u32>,
     pub w: Option<u32>,
@@ -38,33 +38,38 @@ pub(super) struct Manner {
 }
 
 /// A connection to a node.
-pub(super) enum Way {
+pub(super) enum Transport {
     Grpc(Client),
     Http(http::Connection),
 }
 
-impl Way {
-    pub(super) async fn get(&mut self, how: &Manner, key: u64) -> Result<Held, Failure> {
-        let key = how.records.key(key);
+impl Transport {
+    pub(super) async fn get(
+        &mut self,
+        options: &RequestOptions,
+        key: u64,
+    ) -> Result<StoredValues, Failure> {
+        let key = options.records.key(key);
         match self {
             Self::Grpc(client) => {
                 let request = GetRequest {
-                    keyspace: how.keyspace.clone(),
+                    keyspace: options.keyspace.clone(),
                     key,
-                    r: how.r,
-                    timeout_ms: server_ms(how.timeout),
+                    r: options.r,
+                    timeout_ms: server_ms(options.timeout),
                     explain: false,
                     ..Default::default()
                 };
                 let reply =
-                    called(how, "get", client.kv().get(timed(request, how.timeout))).await?;
+                    called(options, "get", client.kv().get(timed(request, options.timeout)))
+                        .await?;
                 let values = reply.siblings.into_iter().map(|sibling| sibling.value);
-                Ok(Held { values: values.collect(), context: reply.context })
+                Ok(StoredValues { values: values.collect(), context: reply.context })
             }
             Self::Http(connection) => {
-                let path = how.path(&key, "r", how.r);
+                let path = options.path(&key, "r", options.r);
                 let answer = connection.ask(Method::GET, &path, &[], Bytes::new());
-                held(answered(how, answer).await?)
+                held(answered(options, answer).await?)
             }
         }
     }
@@ -72,61 +77,67 @@ impl Way {
     /// Stores the value of a put; in place of what `context` covers, or of all that is there.
     pub(super) async fn put(
         &mut self,
-        how: &Manner,
+        options: &RequestOptions,
         (number, put): (u64, u32),
         context: Option<Bytes>,
     ) -> Result<(), Failure> {
-        let (key, value) = (how.records.key(number), how.records.value(number, put));
+        let (key, value) = (options.records.key(number), options.records.value(number, put));
         match self {
             Self::Grpc(client) => {
                 let request = PutRequest {
-                    keyspace: how.keyspace.clone(),
+                    keyspace: options.keyspace.clone(),
                     key,
                     value,
-                    w: how.w,
-                    timeout_ms: server_ms(how.timeout),
+                    w: options.w,
+                    timeout_ms: server_ms(options.timeout),
                     replace: context.is_none(),
                     context: context.unwrap_or_default(),
-                    request_id: how.records.name(number, put),
+                    request_id: options.records.name(number, put),
                     ..Default::default()
                 };
-                called(how, "put", client.kv().put(timed(request, how.timeout))).await.map(drop)
+                called(options, "put", client.kv().put(timed(request, options.timeout)))
+                    .await
+                    .map(drop)
             }
             Self::Http(connection) => {
                 let context = context.map(|context| context::to_text(&context));
                 let header = context.as_deref().map(|context| (CONTEXT, context));
-                let (path, headers) = (how.path(&key, "w", how.w), header.as_slice());
+                let (path, headers) = (options.path(&key, "w", options.w), header.as_slice());
                 let answer = connection.ask(Method::PUT, &path, headers, value);
-                done(&answered(how, answer).await?)
+                done(&answered(options, answer).await?)
             }
         }
     }
 
     /// Deletes all that a key holds.
-    pub(super) async fn delete(&mut self, how: &Manner, key: Bytes) -> Result<(), Failure> {
+    pub(super) async fn delete(
+        &mut self,
+        options: &RequestOptions,
+        key: Bytes,
+    ) -> Result<(), Failure> {
         match self {
             Self::Grpc(client) => {
                 let request = DeleteRequest {
-                    keyspace: how.keyspace.clone(),
+                    keyspace: options.keyspace.clone(),
                     key,
-                    timeout_ms: server_ms(how.timeout),
+                    timeout_ms: server_ms(options.timeout),
                     replace: true,
                     ..Default::default()
                 };
                 let mut kv = client.kv();
-                let call = kv.delete(timed(request, how.timeout));
-                called(how, "delete", call).await.map(drop)
+                let call = kv.delete(timed(request, options.timeout));
+                called(options, "delete", call).await.map(drop)
             }
             Self::Http(connection) => {
-                let path = how.path(&key, "w", None);
+                let path = options.path(&key, "w", None);
                 let answer = connection.ask(Method::DELETE, &path, &[], Bytes::new());
-                done(&answered(how, answer).await?)
+                done(&answered(options, answer).await?)
             }
         }
     }
 }
 
-impl Manner {
+impl RequestOptions {
     /// Nothing in a key of a run has to be escaped.
     fn path(&self, key: &[u8], quorum: &str, count: Option<u32>) -> String {
         let keyspace: String = self.keyspace.bytes().map(escaped).collect();
@@ -144,20 +155,20 @@ fn escaped(byte: u8) -> String {
 }
 
 async fn called<T>(
-    how: &Manner,
+    options: &RequestOptions,
     doing: &str,
     call: impl Future<Output = Result<Response<T>, Status>>,
 ) -> Result<T, Failure> {
-    let answer = tokio::time::timeout(how.timeout, call).await;
+    let answer = tokio::time::timeout(options.timeout, call).await;
     let answer = answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")));
     answer.map(Response::into_inner).map_err(|status| Failure::of_status(&status, doing))
 }
 
 async fn answered(
-    how: &Manner,
+    options: &RequestOptions,
     call: impl Future<Output = Result<http::Answer, String>>,
 ) -> Result<http::Answer, Failure> {
-    match tokio::time::timeout(how.timeout, call).await {
+    match tokio::time::timeout(options.timeout, call).await {
         Ok(Ok(answer)) => Ok(answer),
         Ok(Err(why)) => Err(lost(&why)),
         Err(_) => {
@@ -171,7 +182,7 @@ pub(super) fn lost(why: &str) -> Failure {
     Failure::new(Exit::Unreachable, "CONNECTION_LOST", "the connection was lost").why(why)
 }
 
-fn held(answer: http::Answer) -> Result<Held, Failure> {
+fn held(answer: http::Answer) -> Result<StoredValues, Failure> {
     let context = answer.headers.get(CONTEXT).and_then(|context| context.to_str().ok());
     let context = context.and_then(context::from_text).unwrap_or_default();
     let values = match answer.status {
@@ -186,7 +197,7 @@ fn held(answer: http::Answer) -> Result<Held, Failure> {
         }
         _ => return Err(refused(&answer)),
     };
-    Ok(Held { values, context })
+    Ok(StoredValues { values, context })
 }
 
 fn done(answer: &http::Answer) -> Result<(), Failure> {

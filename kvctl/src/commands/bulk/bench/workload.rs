@@ -1,8 +1,8 @@
-//! Which request comes next. No I/O: chance is an argument.
+//! Chooses the next request. Performs no I/O; the random number generator is an argument.
 
-use super::chance::Chance;
 use super::ledger::Ledger;
-use crate::cli::{Distribution, Mix};
+use super::rng::Rng;
+use crate::args::{Distribution, Mix};
 
 /// A request, as the mixes know it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -61,8 +61,8 @@ impl Workload {
     }
 
     /// Chooses the next request.
-    pub(super) fn next(self, chance: &mut Chance, ledger: &Ledger) -> Next {
-        let percent = chance.below(100);
+    pub(super) fn next(self, rng: &mut Rng, ledger: &Ledger) -> Next {
+        let percent = rng.below(100);
         let operation = match self.mix {
             Mix::A if percent < 50 => Operation::Put,
             Mix::B | Mix::D if percent < 5 => Operation::Put,
@@ -71,16 +71,16 @@ impl Workload {
             _ => Operation::Get,
         };
         let added = if self.adds() && operation == Operation::Put { ledger.add() } else { None };
-        let key = added.unwrap_or_else(|| self.key(chance, ledger));
+        let key = added.unwrap_or_else(|| self.key(rng, ledger));
         Next { operation, key }
     }
 
-    fn key(self, chance: &mut Chance, ledger: &Ledger) -> u64 {
+    fn key(self, rng: &mut Rng, ledger: &Ledger) -> u64 {
         let given = ledger.given();
         let key = match self.distribution {
-            Distribution::Uniform => return chance.below(given),
-            Distribution::Zipfian => return chance.zipfian(given),
-            Distribution::Latest => given - 1 - chance.zipfian(given),
+            Distribution::Uniform => return rng.below(given),
+            Distribution::Zipfian => return rng.zipfian(given),
+            Distribution::Latest => given - 1 - rng.zipfian(given),
         };
         // The newest may still be on their way.
         let there = |key: &u64| !self.adds() || ledger.acknowledged(*key) > 0;
@@ -94,8 +94,8 @@ mod tests {
 
     fn drawn(mix: Mix, ledger: &Ledger) -> Vec<Next> {
         let workload = Workload::new(mix, None);
-        let mut chance = Chance::new(3);
-        (0..10_000).map(|_| workload.next(&mut chance, ledger)).collect()
+        let mut rng = Rng::new(3);
+        (0..10_000).map(|_| workload.next(&mut rng, ledger)).collect()
     }
 
     #[test]

@@ -1,10 +1,10 @@
-//! What keys that are loaded side by side ask of the cluster, sent together: many in one call. A node that
-//! takes no batches, or one that fails, leaves each to be asked by itself.
+//! Batches the gets and puts of concurrently loaded keys. If a batch fails or the node does not
+//! support batches, each request is retried individually.
 
 use super::expiry::Expiry;
 use super::target::Target;
-use crate::cli::WriteQuorum;
-use crate::commands::put::strict;
+use crate::args::WriteQuorum;
+use crate::commands::data::put::strict;
 use crate::config::Settings;
 use crate::connection::{Connection, Kind, server_ms, timed};
 use bytes::Bytes;
@@ -30,7 +30,7 @@ const VALUE_BYTES_MAX: usize = 64 * 1024;
 type Waiting<Q, A> = (Q, oneshot::Sender<A>);
 
 /// Where what is asked at the same time comes together.
-pub(super) struct Together {
+pub(super) struct Batcher {
     gets: mpsc::UnboundedSender<Waiting<Bytes, GetOutcome>>,
     puts: mpsc::UnboundedSender<Waiting<(PutRequest, Expiry), PutOutcome>>,
 }
@@ -52,7 +52,7 @@ pub(super) struct Asked {
     puts: mpsc::UnboundedReceiver<Waiting<(PutRequest, Expiry), PutOutcome>>,
 }
 
-impl Together {
+impl Batcher {
     pub(super) fn new() -> (Self, Asked) {
         let ((gets, asked_gets), (puts, asked_puts)) =
             (mpsc::unbounded_channel(), mpsc::unbounded_channel());

@@ -6,7 +6,7 @@ pub(super) const TOLERANCE_MS: u64 = 2_000;
 
 /// The expiry that a source specifies for a value. Within a variant, earlier expiries sort first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::commands) enum Expiry {
+pub(crate) enum Expiry {
     /// At this time, in Unix milliseconds.
     At(u64),
     /// This many milliseconds after the value is written.
@@ -18,7 +18,7 @@ pub(in crate::commands) enum Expiry {
 
 impl Expiry {
     /// Converts an `expires_at_ms` field, in which 0 means no expiry.
-    pub(in crate::commands) fn from_timestamp(at_ms: u64) -> Self {
+    pub(crate) fn from_timestamp(at_ms: u64) -> Self {
         if at_ms == 0 { Self::Never } else { Self::At(at_ms) }
     }
 

@@ -1,7 +1,7 @@
-//! What `load` takes from its source: a key, its values, and where they stand.
+//! A key read from the source, with its values and its position in the source.
 
 use super::expiry::Expiry;
-use crate::commands::tree::TreeFile;
+use crate::commands::bulk::tree::TreeFile;
 use crate::error::Failure;
 use crate::value::SENDABLE_BYTES_MAX;
 use bytes::Bytes;
@@ -12,7 +12,7 @@ pub(super) const TEXT_BYTES_MAX: usize = (SENDABLE_BYTES_MAX / 3 + 1) * 4 + 64 *
 
 /// One key to load.
 #[derive(Debug)]
-pub(in crate::commands) struct Item {
+pub(crate) struct Item {
     pub key: Bytes,
     pub values: Values,
     /// Whether these are all its values. A line beside them that cannot be read may hold another.
@@ -27,7 +27,7 @@ pub(in crate::commands) struct Item {
 }
 
 #[derive(Debug)]
-pub(in crate::commands) enum Values {
+pub(crate) enum Values {
     Here(Vec<Value>),
     File(TreeFile),
     Bad(Failure),
@@ -35,7 +35,7 @@ pub(in crate::commands) enum Values {
 
 /// One value of a key. Siblings expire independently of each other.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::commands) struct Value {
+pub(crate) struct Value {
     pub bytes: Bytes,
     pub expiry: Expiry,
 }
@@ -47,7 +47,7 @@ impl From<Bytes> for Value {
 }
 
 #[derive(Clone, Debug)]
-pub(in crate::commands) enum Place {
+pub(crate) enum Place {
     Line(u64),
     File(PathBuf),
 }

@@ -1,4 +1,4 @@
-//! Cuts JSON into its objects, one at a time: lines, an array, or objects spread over lines.
+//! Splits JSON input into objects. Accepts JSON Lines, an array and multi-line objects.
 
 use super::item::TEXT_BYTES_MAX;
 use std::io::{self, BufRead, Read};

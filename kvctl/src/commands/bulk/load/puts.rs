@@ -1,8 +1,8 @@
-//! Which puts make a key hold what a source says of it. No I/O: what the key holds is an argument.
+//! Computes the puts that make a key match the source. Performs no I/O.
 
 use super::expiry::Expiry;
 use super::item::Value;
-use crate::cli::OnConflict;
+use crate::args::OnConflict;
 use crate::counter;
 use crate::error::Failure;
 use bytes::Bytes;

@@ -1,11 +1,11 @@
-//! Where `load` takes keys and values from: JSON, a table, or the files below a directory.
+//! Input sources of `load`: JSON, a table or a directory tree.
 
 use super::expiry::Expiry;
 use super::item::{Columns, Item, Place, TEXT_BYTES_MAX, Value, Values};
 use super::json::{Objects, Piece};
 use super::table::{Table, columns_of, declared};
-use crate::cli::Load;
-use crate::commands::tree::{self, TreeFile};
+use crate::args::Load;
+use crate::commands::bulk::tree::{self, TreeFile};
 use crate::error::Failure;
 use crate::text::decoded;
 use crate::value::from_base64;
@@ -31,14 +31,14 @@ const STDIN: &str = "standard input";
 const HEAD_BYTES_MAX: u64 = 64 * 1024;
 
 /// What to load and where it comes from.
-pub(in crate::commands) struct Source {
+pub(crate) struct Source {
     pub items: Items,
     /// Its size, if that is known.
     pub total: Option<u64>,
 }
 
 /// Ends with the first failure.
-pub(in crate::commands) type Items = Box<dyn Iterator<Item = Result<Item, Failure>> + Send>;
+pub(crate) type Items = Box<dyn Iterator<Item = Result<Item, Failure>> + Send>;
 
 /// Opens the source that is asked for. Reads its beginning, so it may wait for somebody to write it.
 pub(super) fn open(args: &Load) -> Result<Source, Failure> {

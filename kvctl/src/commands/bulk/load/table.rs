@@ -1,9 +1,9 @@
-//! Tables as spreadsheets save them: a row a line, the first names the columns.
+//! Reads delimited tables with a header row, as exported by spreadsheets.
 
 use super::item::{Columns, Item, Place, TEXT_BYTES_MAX, Values};
+use crate::args::units::counted;
 use crate::error::Failure;
 use crate::key;
-use crate::units::counted;
 use bytes::Bytes;
 use csv_core::ReadRecordResult;
 use serde::Serializer;

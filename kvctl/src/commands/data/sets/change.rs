@@ -1,10 +1,10 @@
-//! Members that are added or removed, many at a time, and which of them failed.
+//! Adds and removes set members in batches, and reports the members that failed.
 
 use super::Member;
 use super::set::Set;
-use crate::cli::WriteQuorum;
-use crate::commands::delete;
-use crate::commands::put::{request_id, strict};
+use crate::args::WriteQuorum;
+use crate::commands::data::delete;
+use crate::commands::data::put::{request_id, strict};
 use crate::config::Settings;
 use crate::connection::{Connection, Kind, server_ms, timed};
 use crate::error::Failure;
@@ -34,7 +34,7 @@ const SHOWN_MAX: usize = 10;
 
 /// What `sadd` and `srem` did, as scripts read it.
 #[derive(Debug, JsonSchema, Serialize)]
-pub(in crate::commands) struct Changed {
+pub(crate) struct Changed {
     schema: &'static str,
     set: String,
     set_b64: String,

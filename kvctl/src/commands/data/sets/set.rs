@@ -1,6 +1,6 @@
-//! Which keys are the members of a set.
+//! Maps set members to keys.
 
-use crate::cli::Members;
+use crate::args::Members;
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;

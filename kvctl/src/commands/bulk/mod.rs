@@ -1,0 +1,7 @@
+//! Commands that transfer or generate many keys: load, dump, backup and bench.
+
+pub(super) mod backup;
+pub(super) mod bench;
+pub(super) mod dump;
+pub(super) mod load;
+mod tree;

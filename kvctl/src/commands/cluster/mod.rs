@@ -1,0 +1,22 @@
+//! Read-only commands that inspect the cluster.
+
+pub(super) mod check;
+pub(super) mod debug;
+mod differences;
+pub(super) mod events;
+pub(super) mod export;
+pub(super) mod fresh_view;
+pub(super) mod history;
+pub(super) mod hot;
+pub(super) mod lag;
+pub(super) mod locate;
+pub(super) mod nodes;
+pub(super) mod op_calls;
+pub(super) mod op_view;
+mod owners;
+pub(super) mod ring;
+mod ring_svg;
+pub(super) mod safety;
+pub(super) mod status;
+pub(super) mod views;
+pub(super) mod watch;

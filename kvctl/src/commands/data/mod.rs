@@ -1,0 +1,15 @@
+//! Commands that read and write individual keys, key groups and sets.
+
+pub(super) mod delete;
+pub(super) mod edit;
+pub(super) mod exists;
+pub(super) mod get;
+pub(super) mod incr;
+pub(super) mod ls;
+mod participants;
+pub(super) mod put;
+pub(super) mod resolve;
+pub(super) mod scan;
+pub(super) mod sets;
+pub(super) mod siblings;
+pub(super) mod touch;

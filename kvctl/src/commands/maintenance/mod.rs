@@ -1,0 +1,9 @@
+//! Commands that control background maintenance, hints and certificates.
+
+pub(super) mod certs;
+pub(super) mod compact;
+pub(super) mod gc;
+pub(super) mod hints;
+pub(super) mod jobs;
+pub(super) mod repair;
+pub(super) mod scrub;

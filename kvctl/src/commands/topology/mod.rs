@@ -1,0 +1,13 @@
+//! Commands that change membership, keyspaces and quorums, and manage the resulting operations.
+
+pub(super) mod explain;
+pub(super) mod init;
+pub(super) mod keyspaces;
+pub(super) mod members;
+mod op_output;
+pub(super) mod ops;
+pub(super) mod plan;
+mod plan_view;
+mod propose;
+pub(super) mod quorum;
+mod wait;

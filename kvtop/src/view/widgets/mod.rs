@@ -1,0 +1,16 @@
+//! Reusable components that the screens are built from.
+
+pub(super) mod cells;
+pub(super) mod chart;
+pub(super) mod chrome;
+pub(super) mod event_log;
+pub(super) mod frame;
+pub(super) mod header;
+pub(super) mod health_summary;
+pub(super) mod heatmap;
+pub(super) mod plan;
+pub(super) mod request_rates;
+pub(super) mod ring_diagram;
+pub(super) mod ring_health;
+pub(super) mod table;
+pub(super) mod trends;

@@ -1,0 +1,11 @@
+//! Integration tests of kvtop, in one binary so that the fixtures are compiled and linked once.
+
+mod changes;
+mod cli;
+mod commands;
+mod fixture;
+mod frames;
+mod fuzz;
+mod input;
+mod live;
+mod recording;
