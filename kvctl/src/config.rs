@@ -3,9 +3,9 @@
 use crate::advice;
 use crate::args::Global;
 use crate::args::format::{Color, Format};
+use crate::args::units::parse_duration;
 use crate::error::{Failure, Shape};
 use crate::exit::Exit;
-use crate::time::parse_duration;
 use clap::ValueEnum;
 use proto::env::filled;
 use proto::profile::{Profiles, config_path, read_config, tls_files, with_port};

@@ -6,22 +6,29 @@ use crate::error::Failure;
 use crate::exit::Exit;
 use crate::seeds::Seeds;
 use crate::time::now_ms;
-use crate::value::hex;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use proto::client::{Client, Unreachable};
 use proto::dial::{Dial, DialError};
+use proto::format::hex;
 use proto::natural;
+use proto::rpc::Rpc;
 use proto::shell;
 use proto::v1::{ClusterView, ErrorCode, ErrorDetail, GetClusterRequest, Outcome};
-use std::future::Future;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
-use tonic::{Request, Response, Status};
+use tonic::Status;
 
 /// Longest wait for the member list that is only fetched to be kept.
 const REMEMBER: Duration = Duration::from_millis(500);
 
-/// The way to one cluster.
+type Reply<T> = BoxFuture<'static, Result<T, Status>>;
+
+/// Starts one attempt of a call, given the client and the time that remains.
+type Attempt<'a, T> = &'a (dyn Fn(&Client, Duration) -> Reply<T> + Sync);
+
+/// The connection to one cluster.
 pub(crate) struct Connection {
     settings: Settings,
     /// The members, as of an earlier command or of what this one has seen.
@@ -104,26 +111,37 @@ impl Connection {
         &self.settings
     }
 
-    /// Makes a call within the timeout. `request` is given the time that is left.
-    pub(crate) async fn call<T, F, R>(
+    /// Makes a call within the timeout. `request` builds the message for each attempt from the time
+    /// that remains.
+    pub(crate) async fn call<R: Rpc>(
         &self,
         doing: &str,
         kind: Kind,
-        request: F,
-    ) -> Result<T, Failure>
-    where
-        F: Fn(Client, Duration) -> R,
-        R: Future<Output = Result<Response<T>, Status>>,
-    {
+        request: impl Fn(Duration) -> R + Send + Sync,
+    ) -> Result<R::Reply, Failure> {
+        let attempt =
+            |client: &Client, budget| client.send(Box::new(request(budget)), Some(budget));
+        // Boxed, so that the retry loop is not inlined into every caller.
+        let reply = self.retry(doing, kind, &attempt).boxed().await?;
+        R::decode_reply(reply).map_err(|status| undecodable(&status, doing, kind))
+    }
+
+    /// Runs `request` until it succeeds or must not be retried, changing nodes as needed.
+    async fn retry<T>(
+        &self,
+        doing: &str,
+        kind: Kind,
+        request: Attempt<'_, T>,
+    ) -> Result<T, Failure> {
         let deadline = Instant::now() + self.settings.timeout;
-        let first = self.connected(None, || self.candidates(&[])).await;
+        let first = self.connected(None, &|| self.candidates(&[])).await;
         let mut link = first.map_err(|unreached| unreached.failure())?;
         // Nodes that take no requests, and why.
         let mut closed: Vec<(String, String)> = Vec::new();
         let mut foremost: Option<Status> = None;
         let (mut said_again, mut in_doubt) = (false, false);
         let failure = loop {
-            let status = match attempt(&link, deadline, &request).await {
+            let status = match attempt(&link, deadline, request).await {
                 Ok(answer) => return Ok(answer),
                 Err(status) => status,
             };
@@ -149,7 +167,7 @@ impl Connection {
                     others.push(at.clone());
                 }
             }
-            let unreached = match self.connected(Some(&link), || others).await {
+            let unreached = match self.connected(Some(&link), &|| others.clone()).await {
                 Ok(next) => {
                     link = next;
                     continue;
@@ -160,7 +178,8 @@ impl Connection {
                 break unreached.failure();
             }
             // Another node may be behind the same address by now.
-            if !said_again && let Ok(next) = self.connected(Some(&link), || vec![at]).await {
+            if !said_again && let Ok(next) = self.connected(Some(&link), &|| vec![at.clone()]).await
+            {
                 (link, said_again) = (next, true);
                 continue;
             }
@@ -173,28 +192,24 @@ impl Connection {
 
     /// The cluster as the node at the other end sees it, without its events.
     pub(crate) async fn view(&self) -> Result<ClusterView, Failure> {
-        self.view_of(fetch_view).await
+        self.view_of(false).boxed().await
     }
 
     /// The same with every node asked first, if the node at the other end can do that.
     pub(crate) async fn view_now(&self) -> Result<ClusterView, Failure> {
-        self.view_of(|client, budget| fetch(client, budget, true)).await
+        self.view_of(true).boxed().await
     }
 
-    async fn view_of<R>(
-        &self,
-        fetch: impl Fn(Client, Duration) -> R,
-    ) -> Result<ClusterView, Failure>
-    where
-        R: Future<Output = Result<Response<ClusterView>, Status>>,
-    {
-        let fetch = &fetch;
-        let of_a_cluster = |client: Client, budget| async move {
-            let at = client.endpoint().to_owned();
-            let view = fetch(client, budget).await?;
-            if view.get_ref().id.is_empty() { Err(blank(&at)) } else { Ok(view) }
+    async fn view_of(&self, ask: bool) -> Result<ClusterView, Failure> {
+        let of_a_cluster = |client: &Client, budget| {
+            let (at, view) = (client.endpoint().to_owned(), fetch_view(client, budget, ask));
+            view.map(move |view| match view {
+                Ok(view) if view.id.is_empty() => Err(blank(&at)),
+                other => other,
+            })
+            .boxed()
         };
-        let mut view = self.call("reading the cluster", Kind::Read, of_a_cluster).await?;
+        let mut view = self.retry("reading the cluster", Kind::Read, &of_a_cluster).await?;
         sort_names(&mut view);
         self.keep(&view);
         Ok(view)
@@ -210,9 +225,9 @@ impl Connection {
         let link = self.current.lock().await.link.clone();
         if let Some(link) = link
             && let Ok(Ok(view)) =
-                tokio::time::timeout(REMEMBER, fetch_view(link.client, REMEMBER)).await
+                tokio::time::timeout(REMEMBER, fetch_view(&link.client, REMEMBER, false)).await
         {
-            self.keep(view.get_ref());
+            self.keep(&view);
         }
     }
 
@@ -248,7 +263,7 @@ impl Connection {
         if let Some(link) = link {
             let at = link.client.endpoint().to_owned();
             let others = || [self.candidates(&[&at]), vec![at.clone()]].concat();
-            let _ = self.connected(Some(&link), others).await;
+            let _ = self.connected(Some(&link), &others).await;
         }
     }
 
@@ -257,7 +272,7 @@ impl Connection {
     async fn connected(
         &self,
         lost: Option<&Link>,
-        candidates: impl FnOnce() -> Vec<String>,
+        candidates: &(dyn Fn() -> Vec<String> + Sync),
     ) -> Result<Link, Unreached> {
         let asked = Instant::now();
         let mut current = self.current.lock().await;
@@ -275,7 +290,7 @@ impl Connection {
         {
             return Err(why.clone());
         }
-        match self.reach(&candidates).await {
+        match self.reach(&candidates).boxed().await {
             Ok(client) => {
                 let link = Link { client, number: lost.map_or(0, |lost| lost.number + 1) };
                 current.link = Some(link.clone());
@@ -336,7 +351,7 @@ impl Connection {
         else {
             return Ok(());
         };
-        let asked = fetch_view(client.clone(), self.connect_timeout());
+        let asked = fetch_view(client, self.connect_timeout(), false);
         let view = tokio::time::timeout(self.connect_timeout(), asked)
             .await
             .unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer")))
@@ -346,7 +361,7 @@ impl Connection {
                     Found::Silent(status),
                 )
             })?;
-        let found = hex(&view.get_ref().id);
+        let found = hex(&view.id);
         match found.as_str() {
             "" => Err((NO_CLUSTER.to_owned(), Found::Blank)),
             found if !wanted.is_empty() && found.starts_with(wanted.as_str()) => Ok(()),
@@ -414,13 +429,6 @@ fn each(tried: &[(String, String)]) -> String {
     tried.iter().map(|(at, why)| format!("{at} {why}")).collect::<Vec<_>>().join("; ")
 }
 
-/// A message with its deadline.
-pub(crate) fn timed<T>(message: T, budget: Duration) -> Request<T> {
-    let mut request = Request::new(message);
-    request.set_timeout(budget);
-    request
-}
-
 /// The deadline a message carries for the server: a little earlier than the caller's own, so that
 /// the server's words arrive before the caller gives up.
 pub(crate) fn server_ms(budget: Duration) -> u32 {
@@ -440,30 +448,20 @@ fn blank(at: &str) -> Status {
     })
 }
 
-async fn attempt<T, F, R>(link: &Link, deadline: Instant, request: &F) -> Result<T, Status>
-where
-    F: Fn(Client, Duration) -> R,
-    R: Future<Output = Result<Response<T>, Status>>,
-{
+async fn attempt<T>(link: &Link, deadline: Instant, request: Attempt<'_, T>) -> Result<T, Status> {
     let budget = deadline.saturating_duration_since(Instant::now());
-    match tokio::time::timeout(budget, request(link.client.clone(), budget)).await {
-        Ok(answer) => answer.map(Response::into_inner),
-        Err(_) => Err(Status::deadline_exceeded("no answer in time")),
-    }
+    let reply = tokio::time::timeout(budget, request(&link.client, budget)).await;
+    reply.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")))
 }
 
-async fn fetch_view(client: Client, budget: Duration) -> Result<Response<ClusterView>, Status> {
-    fetch(client, budget, false).await
+fn fetch_view(client: &Client, budget: Duration, ask: bool) -> Reply<ClusterView> {
+    client.call(GetClusterRequest { events_since: u64::MAX, ask }, Some(budget)).boxed()
 }
 
-async fn fetch(
-    client: Client,
-    budget: Duration,
-    ask: bool,
-) -> Result<Response<ClusterView>, Status> {
-    let events_since = u64::MAX;
-    let request = timed(GetClusterRequest { events_since, ask }, budget);
-    client.admin().get_cluster(request).await
+/// The failure for a reply that cannot be decoded. The node may have applied a write.
+fn undecodable(status: &Status, doing: &str, kind: Kind) -> Failure {
+    let failure = Failure::of_status(status, doing);
+    if kind == Kind::Read { failure } else { failure.outcome_unknown() }
 }
 
 /// Why a node takes no requests, whoever asks and whatever for, if that is what it says.

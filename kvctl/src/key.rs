@@ -2,9 +2,10 @@
 
 use crate::args::{ManyKeys, OneKey};
 use crate::error::Failure;
-use crate::value::{from_base64, from_hex, hex};
+use crate::value::{from_base64, from_hex};
 use bytes::Bytes;
 use proto::KEY_BYTES_MAX;
+use proto::format::hex;
 use proto::shell::quoted;
 use sha2::{Digest, Sha256};
 use std::ffi::OsString;
@@ -91,7 +92,7 @@ pub(crate) fn file_name(key: &[u8]) -> String {
         }
     }
     if name.len() > FILE_NAME_BYTES_MAX {
-        return format!("sha256-{}", crate::value::hex(&Sha256::digest(key)));
+        return format!("sha256-{}", proto::format::hex(&Sha256::digest(key)));
     }
     name
 }

@@ -83,7 +83,7 @@ pub(crate) fn compression_name(compression: Compression) -> &'static str {
 /// A keyspace, as scripts read it. What is not known of a new one is null.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct KeyspaceJson {
-    name: String,
+    pub name: String,
     n: u32,
     r: u32,
     w: u32,

@@ -4,7 +4,8 @@
 use crate::change::Change;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::value::{from_hex, hex, write_file};
+use crate::value::{from_hex, write_file};
+use proto::format::hex;
 use proto::natural;
 use proto::v1::{self, ClusterView};
 use schemars::JsonSchema;
@@ -158,6 +159,31 @@ impl Plan {
         })
     }
 
+    /// Converts the plan's effects for [`proto::plan`]. The result has no changes and cannot be applied.
+    pub(crate) fn summary(&self) -> v1::Plan {
+        v1::Plan {
+            partition_bits_before: self.partition_bits_before,
+            partition_bits_after: self.partition_bits_after,
+            copies_moved: self.copies_moved,
+            copies_total: self.copies_total,
+            bytes_moved: self.bytes_moved,
+            bytes_per_second: self.bytes_per_second,
+            min_live_copies: self.min_live_copies,
+            min_live_copies_now: self.min_live_copies_now,
+            disk_peak_ratio: self.disk_peak_ratio,
+            zones_distinct: self.zones_distinct,
+            spread: self.spread,
+            fullest_ratio: self.fullest_ratio,
+            fullest_ratio_next: self.fullest_ratio_next,
+            transitions: self.transitions,
+            forces: self.forces.clone(),
+            seconds: self.duration_s,
+            nodes: self.nodes.iter().map(Node::to_wire).collect(),
+            losses: self.losses.iter().map(Loss::to_wire).collect(),
+            ..Default::default()
+        }
+    }
+
     /// The plan of no changes.
     pub(crate) fn of_nothing(view: &ClusterView) -> Self {
         Self {
@@ -221,7 +247,7 @@ impl Kept {
 }
 
 /// Writes the document, so that the file is there whole or not at all.
-pub(crate) fn write(path: &Path, document: &impl Serialize) -> Result<(), Failure> {
+pub(crate) fn write(path: &Path, document: &dyn erased_serde::Serialize) -> Result<(), Failure> {
     write_file(path, crate::output::pretty(document)?.as_bytes())
 }
 
@@ -232,6 +258,26 @@ impl Base {
 }
 
 impl Node {
+    fn to_wire(&self) -> v1::PlanNode {
+        v1::PlanNode {
+            node: self.name.clone(),
+            address: self.address.clone(),
+            zone: self.zone.clone(),
+            zone_after: self.zone_after.clone(),
+            weight: self.weight,
+            weight_after: self.weight_after,
+            share_ratio: self.share_ratio,
+            share_ratio_after: self.share_ratio_after,
+            fair_ratio_after: self.fair_ratio_after,
+            copies: self.copies,
+            copies_after: self.copies_after,
+            copies_in: self.copies_in,
+            bytes_after: self.bytes_after,
+            disk_ratio: self.disk_ratio.unwrap_or(0.0),
+            disk_ratio_after: self.disk_ratio_after.unwrap_or(0.0),
+        }
+    }
+
     fn of_wire(node: &v1::PlanNode) -> Self {
         let known = |ratio: f64| (ratio > 0.0).then_some(ratio);
         Self {
@@ -255,6 +301,15 @@ impl Node {
 }
 
 impl Loss {
+    fn to_wire(&self) -> v1::PlanLoss {
+        v1::PlanLoss {
+            node: self.node.clone(),
+            keyspace: self.keyspace.clone(),
+            partitions: self.partitions,
+            thin: self.thin,
+        }
+    }
+
     fn of_wire(loss: &v1::PlanLoss) -> Self {
         Self {
             node: loss.node.clone(),

@@ -1,7 +1,8 @@
 //! Member addresses of clusters reached before, so that a dead seed does not matter next time.
 
 use crate::time::now_ms;
-use crate::value::{hex, sha256};
+use crate::value::sha256;
+use proto::format::hex;
 use proto::v1::ClusterView;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};

@@ -7,9 +7,9 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use proto::MESSAGE_BYTES_MAX;
+use proto::format::hex;
 use proto::v1::Sibling;
 use sha2::{Digest, Sha256};
-use std::fmt::Write as _;
 use std::fs::File;
 use std::io::{self, IsTerminal, Seek};
 use std::os::fd::AsFd;
@@ -82,14 +82,6 @@ pub(crate) fn sha256(bytes: &[u8]) -> String {
     hex(&Sha256::digest(bytes))
 }
 
-/// Lowercase hex.
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
-}
-
 /// Base64, standard alphabet, padded.
 pub(crate) fn base64(bytes: &[u8]) -> String {
     STANDARD.encode(bytes)
@@ -102,14 +94,8 @@ pub(crate) fn from_base64(text: &str) -> Result<Vec<u8>, Failure> {
 
 /// The bytes a hex text stands for.
 pub(crate) fn from_hex(text: &str) -> Result<Vec<u8>, Failure> {
-    let digits: Option<Vec<u8>> =
-        text.trim().chars().map(|digit| digit.to_digit(16).map(|digit| digit as u8)).collect();
-    match digits {
-        Some(digits) if digits.len() % 2 == 0 => {
-            Ok(digits.chunks(2).map(|pair| pair[0] << 4 | pair[1]).collect())
-        }
-        _ => Err(Failure::usage("not hex: an even number of 0-9a-f is needed")),
-    }
+    proto::format::from_hex(text.trim().as_bytes())
+        .ok_or_else(|| Failure::usage("not hex: an even number of 0-9a-f is needed"))
 }
 
 /// Whether a terminal would show these bytes as the text they are.
@@ -131,22 +117,6 @@ pub(crate) fn preview(bytes: &[u8]) -> String {
         shown.push('…');
     }
     shown
-}
-
-/// A number of bytes for people: `412 B`, `51.2 MiB`.
-pub(crate) fn size(bytes: u64) -> String {
-    const UNITS: [&str; 6] = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
-    if bytes < 1024 {
-        return format!("{bytes} B");
-    }
-    let mut scaled = bytes as f64 / 1024.0;
-    let mut unit = 0;
-    // 1023.95 would be shown as 1024.0 of the smaller unit.
-    while scaled >= 1023.95 && unit + 1 < UNITS.len() {
-        scaled /= 1024.0;
-        unit += 1;
-    }
-    format!("{scaled:.1} {}", UNITS[unit])
 }
 
 /// Writes a file that the user named: whole or not at all, unless it is a link, pipe or device.
@@ -226,20 +196,6 @@ mod tests {
         assert_eq!(verify(b"yek", &sibling).unwrap_err().code(), "CHECKSUM_MISMATCH");
         sibling.checksum ^= 1;
         assert!(verify(b"key", &sibling).is_err());
-    }
-
-    #[test]
-    fn sizes_are_for_people() {
-        for (bytes, text) in [
-            (0, "0 B"),
-            (1023, "1023 B"),
-            (1024, "1.0 KiB"),
-            (53_687_091, "51.2 MiB"),
-            (1024 * 1024 - 1, "1.0 MiB"),
-            (u64::MAX, "16.0 EiB"),
-        ] {
-            assert_eq!(size(bytes), text);
-        }
     }
 
     #[test]

@@ -11,8 +11,8 @@ use kvtop::app::App;
 use kvtop::event::Event;
 use kvtop::keymap::Action;
 use kvtop::view::theme::{Background, Palette, Theme};
-use ratatui::buffer::{Buffer, Cell};
-use ratatui::style::{Color, Modifier};
+use ratatui_core::buffer::{Buffer, Cell};
+use ratatui_core::style::{Color, Modifier};
 use std::fmt::Write;
 use std::path::PathBuf;
 

@@ -319,14 +319,10 @@ fn speed(text: &str) -> Result<f64, String> {
     speed.ok_or_else(|| "expected 0.1 to 1000".into())
 }
 
-/// `2s`, `250ms`, `1.5s`, `1m`; a bare number is seconds.
+/// Parses a duration. A number without a unit is in seconds.
 fn time(text: &str) -> Result<Duration, String> {
-    let units = [("ms", 0.001), ("s", 1.0), ("m", 60.0), ("h", 3_600.0), ("", 1.0)];
-    let parsed = units.iter().find_map(|(unit, seconds)| {
-        let number = text.strip_suffix(unit)?.parse::<f64>().ok()?;
-        Duration::try_from_secs_f64(number * seconds).ok()
-    });
-    parsed.ok_or_else(|| "expected a time such as 2s or 250ms".into())
+    proto::duration::parse_or_seconds(text)
+        .ok_or_else(|| "expected a time such as 2s or 250ms".into())
 }
 
 fn size(text: &str) -> Result<(u16, u16), String> {

@@ -256,7 +256,7 @@ impl Follower {
                 endpoints.push(endpoint.clone());
             }
         }
-        endpoints.sort_by_key(|endpoint| lost == Some(endpoint.as_str()));
+        proto::sort::by_key(&mut endpoints, |endpoint| lost == Some(endpoint.as_str()));
         endpoints
     }
 
@@ -287,10 +287,9 @@ async fn ask(endpoint: String, tls: &ClientFiles) -> Result<Found, (String, Stri
             return Err((endpoint, why));
         }
     };
-    let mut admin = client.admin();
-    let asked = timeout(ANSWER_MAX, admin.get_cluster(GetClusterRequest::default())).await;
+    let asked = timeout(ANSWER_MAX, client.call(GetClusterRequest::default(), None)).await;
     match asked {
-        Ok(Ok(reply)) => Ok(Found { endpoint, client, view: reply.into_inner() }),
+        Ok(Ok(view)) => Ok(Found { endpoint, client, view }),
         Ok(Err(status)) => Err((endpoint, status.message().to_owned())),
         Err(_) => Err((endpoint, format!("did not answer within {} s", ANSWER_MAX.as_secs()))),
     }

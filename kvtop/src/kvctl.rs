@@ -1,5 +1,7 @@
 //! Commands of kvctl as somebody types them: their words, and whether they only read.
 
+pub use proto::shell::split as words;
+
 /// Every command that changes neither the cluster nor what it stores. Whatever is not here is taken to
 /// do so: what a later kvctl has besides is not known.
 pub const READING: [&str; 30] = [
@@ -44,40 +46,6 @@ pub fn only_reads(words: &[String]) -> bool {
     let name = |count: usize| words.get(..count).map(|words| words.join(" "));
     let known = |name: String| READING.iter().chain(&REPORTS).any(|it| **it == name);
     name(1).is_some_and(known) || name(2).is_some_and(known)
-}
-
-/// The words of a line, as a shell would have them: quotes and backslashes keep what is within or
-/// behind them. Nothing else is special.
-///
-/// # Errors
-/// In words, if a quote has no end.
-pub fn words(line: &str) -> Result<Vec<String>, String> {
-    let mut words = Vec::new();
-    let mut word: Option<String> = None;
-    let mut within = None;
-    let mut chars = line.chars();
-    while let Some(c) = chars.next() {
-        match (within, c) {
-            (Some(quote), c) if c == quote => within = None,
-            (None, '\'' | '"') => {
-                within = Some(c);
-                word.get_or_insert_default();
-            }
-            (None | Some('"'), '\\') => {
-                let next = chars.next().ok_or("it ends with a backslash")?;
-                word.get_or_insert_default().push(next);
-            }
-            (None, c) if c.is_whitespace() => words.extend(word.take()),
-            (_, c) => word.get_or_insert_default().push(c),
-        }
-    }
-    match within {
-        Some(quote) => Err(format!("the quote {quote} has no end")),
-        None => {
-            words.extend(word);
-            Ok(words)
-        }
-    }
 }
 
 #[cfg(test)]

@@ -3,13 +3,14 @@
 use crate::app::App;
 use crate::event::{Event, Feed};
 use crate::feed;
-use crate::state::{Cluster, Lag, Level, Millis, Node, hex, mode_word, worst_lags};
+use crate::state::{Cluster, Lag, Level, Millis, Node, mode_word, worst_lags};
 use crate::view::{self, theme::Theme};
+use proto::format::hex;
 use proto::op::progress;
 use proto::v1::{KeyspaceView, Membership, NodeState, Op, OpSummary};
-use ratatui::buffer::Buffer;
-use ratatui::layout::Rect;
-use ratatui::style::{Color, Modifier};
+use ratatui_core::buffer::Buffer;
+use ratatui_core::layout::Rect;
+use ratatui_core::style::{Color, Modifier};
 use serde_json::{Value, json};
 use std::fmt::Write;
 use std::time::Duration;
@@ -180,7 +181,7 @@ fn frame(app: &App, theme: &Theme, (columns, rows): (u16, u16)) -> Buffer {
     buf
 }
 
-fn rows(buf: &Buffer) -> impl Iterator<Item = &[ratatui::buffer::Cell]> {
+fn rows(buf: &Buffer) -> impl Iterator<Item = &[ratatui_core::buffer::Cell]> {
     buf.content.chunks(usize::from(buf.area.width.max(1)))
 }
 

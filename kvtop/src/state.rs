@@ -25,6 +25,7 @@ pub use log::{Entry, Log, Told};
 pub use moves::{Moves, is_changing, is_moving, is_there};
 pub use node_series::{Measure, NodeSeries};
 pub use past::Past;
+use proto::natural;
 pub use rates::{Load, Rates};
 pub use ring::{Member, Ring};
 pub use sort::Sort;
@@ -34,7 +35,6 @@ pub use what_if::{Meanings, alternatives, mode_word};
 use details::Details;
 use proto::v1::{ClusterView, KeyspaceView, Membership, NodeState, NodeView};
 use rates::Track;
-use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Unix milliseconds.
@@ -160,7 +160,7 @@ impl Cluster {
                 Node::new(seen, load, &view)
             })
             .collect();
-        self.nodes.sort_by(|a, b| by_name(&a.seen.name, &b.seen.name));
+        proto::sort::by(&mut self.nodes, |a, b| natural::order(&a.seen.name, &b.seen.name));
         point.measure(gauges(&self.nodes, &view));
         if now.saturating_sub(before) <= gap_max {
             self.history.push(point);
@@ -405,20 +405,6 @@ fn uid_of(node: &NodeView) -> Uid {
         return node.name.clone().into_bytes();
     }
     node.uid.to_vec()
-}
-
-/// Names in the order people count: n2 before n10.
-pub fn by_name(a: &str, b: &str) -> Ordering {
-    fn key(name: &str) -> (&str, Option<u64>, &str) {
-        let stem = name.trim_end_matches(|c: char| c.is_ascii_digit());
-        (stem, name[stem.len()..].parse().ok(), name)
-    }
-    key(a).cmp(&key(b))
-}
-
-/// Bytes of an id, as text.
-pub fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 #[cfg(test)]

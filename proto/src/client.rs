@@ -2,11 +2,15 @@
 
 use crate::MESSAGE_BYTES_MAX;
 use crate::dial::{Dial, DialError};
+use crate::rpc::{self, Rpc};
 use crate::v1::{admin_client::AdminClient, kv_client::KvClient};
+use bytes::Bytes;
 use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use std::future::Future;
 use std::time::Duration;
+use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
 /// Wait this long for one endpoint before the next is tried beside it.
@@ -101,6 +105,25 @@ impl Client {
         &self.endpoint
     }
 
+    /// Makes a unary call. `timeout` is passed to the server as the call's deadline.
+    pub fn call<R: Rpc>(
+        &self,
+        request: R,
+        timeout: Option<Duration>,
+    ) -> impl Future<Output = Result<R::Reply, Status>> + Send + use<R> {
+        let reply = self.send(Box::new(request), timeout);
+        async move { R::decode_reply(reply.await?) }
+    }
+
+    /// Like [`Self::call`], but leaves the reply encoded, for callers that are not generic.
+    pub fn send(
+        &self,
+        request: Box<dyn rpc::Request>,
+        timeout: Option<Duration>,
+    ) -> BoxFuture<'static, Result<Bytes, Status>> {
+        rpc::send(self.channel.clone(), request, timeout)
+    }
+
     /// Calls of applications.
     pub fn kv(&self) -> KvClient<Channel> {
         KvClient::new(self.channel.clone())
@@ -161,7 +184,9 @@ mod tests {
     #[tokio::test]
     async fn endpoints_that_fail_at_once_cost_nothing_and_a_silent_one_little() {
         let (silent, good) = (listen(false).await, listen(true).await);
-        let mut endpoints = vec!["127.0.0.1:1".to_owned(); 20];
+        let refusing = tokio::net::TcpSocket::new_v4().unwrap();
+        refusing.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let mut endpoints = vec![refusing.local_addr().unwrap().to_string(); 20];
         endpoints.extend([silent, good.clone()]);
         let start = Instant::now();
         let client = Client::connect(&endpoints, Duration::from_secs(30)).await.unwrap();

@@ -13,7 +13,11 @@
 //! - [`op`] is how far an operation of the cluster is.
 //! - [`mod@env`] reads the environment of the programs.
 //! - [`ttl`] reads how long a value is to be there.
-//! - [`shell`] is for commands that people are told to type.
+//! - [`shell`] quotes and splits command lines.
+//! - [`rpc`] makes unary calls through one non-generic code path.
+//! - [`duration`] parses and formats durations.
+//! - [`mod@format`], [`plan`], [`natural`] and [`sort`] are the presentation code that kvctl and kvtop
+//!   share.
 
 pub mod build;
 pub mod client;
@@ -21,14 +25,20 @@ pub mod dial;
 pub mod env;
 pub mod error;
 pub mod file;
+pub mod format;
 pub mod histogram;
 pub mod natural;
 pub mod op;
+pub mod plan;
 pub mod profile;
+pub mod rpc;
 pub mod shell;
+pub mod sort;
 pub mod tls;
 
-pub use proto_base::{KEY_BYTES_MAX, MESSAGE_BYTES_MAX, VALUE_BYTES_MAX, context, token, ttl};
+pub use proto_base::{
+    KEY_BYTES_MAX, MESSAGE_BYTES_MAX, VALUE_BYTES_MAX, context, duration, token, ttl,
+};
 
 /// Messages, clients and servers of package `kvd.v1`.
 pub mod v1 {

@@ -1,4 +1,4 @@
-//! The order in which people look names up: n2 before n10.
+//! Natural sort order for names: n2 before n10.
 
 use std::cmp::Ordering;
 
@@ -30,9 +30,9 @@ pub fn order(a: &str, b: &str) -> Ordering {
     }
 }
 
-/// Sorts what has a name.
+/// Sorts items by name. The sort is stable.
 pub fn sort_by_name<T>(items: &mut [T], name: impl Fn(&T) -> &str) {
-    items.sort_by(|a, b| order(name(a), name(b)));
+    crate::sort::by(items, |a, b| order(name(a), name(b)));
 }
 
 /// Sorts names.

@@ -1,4 +1,6 @@
-//! Commands that people are told to type. Each is a line of its own and runs as it stands.
+//! Shell commands in messages and prompts: recognition, quoting and splitting.
+
+use std::borrow::Cow;
 
 /// Programs whose commands are told.
 const PROGRAMS: [&str; 3] = ["kvctl ", "kvd ", "kvtop "];
@@ -12,13 +14,33 @@ pub fn is_command(line: &str) -> bool {
     PROGRAMS.iter().any(|program| last.starts_with(program))
 }
 
-/// A word that a shell takes as it is.
+/// Quotes a word for a POSIX shell. Words such as `n1=host:7400` stay unquoted for readability.
 pub fn quoted(word: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_=:.,/@%+".contains(c);
     if !word.is_empty() && word.chars().all(plain) {
         return word.to_owned();
     }
-    format!("'{}'", word.replace('\'', r"'\''"))
+    match shell_words::quote(word) {
+        Cow::Owned(quoted) => quoted,
+        // The crate leaves braces and `!` unquoted, but bash expands them.
+        Cow::Borrowed(word) => format!("'{word}'"),
+    }
+}
+
+/// Splits a line into words, honouring quotes and backslashes. No other character is special.
+///
+/// # Errors
+/// A message if a quote is unclosed or the line ends with a backslash.
+pub fn split(line: &str) -> Result<Vec<String>, String> {
+    if line.contains('\0') {
+        return Err("the line contains a NUL character".to_owned());
+    }
+    // The crate would discard a key such as `#1` as a comment, so NUL stands in for `#`.
+    let words = shell_words::split(&line.replace('#', "\0")).map_err(|error| error.to_string())?;
+    if (line.len() - line.trim_end_matches('\\').len()) % 2 == 1 {
+        return Err("the line ends with a backslash".to_owned());
+    }
+    Ok(words.iter().map(|word| word.replace('\0', "#")).collect())
 }
 
 #[cfg(test)]
@@ -26,11 +48,18 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_hash_sign_does_not_start_a_comment() {
+        assert_eq!(split(r"delete #1 '#2' a\\").unwrap(), ["delete", "#1", "#2", r"a\"]);
+    }
+
+    #[test]
     fn only_words_that_a_shell_would_change_are_quoted() {
         for plain in ["n1=10.0.0.1:7400", "--force=data-loss", "a/b_c,d@e%f+g"] {
             assert_eq!(quoted(plain), plain);
         }
-        for word in ["", "a b", "$HOME", "a;b", "a*", "[::1]:7400", "~", "ä", "{\"a\":1}"] {
+        for word in
+            ["", "a b", "$HOME", "a;b", "a*", "[::1]:7400", "~", "{a,b}", "a!", "ä", "{\"a\":1}"]
+        {
             assert_eq!(quoted(word), format!("'{word}'"));
         }
         assert_eq!(quoted("it's"), r"'it'\''s'");

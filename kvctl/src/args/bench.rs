@@ -1,7 +1,7 @@
 //! Arguments of `bench`.
 
+use super::units::parse_duration;
 use crate::args::units::parse_size;
-use crate::time::parse_duration;
 use clap::{Args, ValueEnum};
 use std::time::Duration;
 
@@ -121,7 +121,7 @@ fn parse_sizes(text: &str) -> Result<Sizes, String> {
 }
 
 fn parse_warm_up(text: &str) -> Result<Duration, String> {
-    if matches!(text, "none" | "0" | "0s") {
+    if text == "none" || proto::duration::parse(text) == Some(Duration::ZERO) {
         return Ok(Duration::ZERO);
     }
     parse_duration(text)

@@ -1,6 +1,6 @@
 //! Arguments of `events`.
 
-use crate::time::parse_duration;
+use super::units::parse_duration;
 use clap::Args;
 use std::time::Duration;
 

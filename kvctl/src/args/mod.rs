@@ -17,6 +17,7 @@ mod siblings;
 mod topology;
 pub(crate) mod units;
 
+use crate::args::units::parse_duration;
 pub(crate) use backup::*;
 pub(crate) use bench::*;
 pub(crate) use cluster::*;
@@ -32,7 +33,6 @@ pub(crate) use siblings::*;
 pub(crate) use topology::*;
 
 use crate::args::format::{Color, Format};
-use crate::time::parse_duration;
 use clap::{Args, Parser, Subcommand};
 use std::path::PathBuf;
 use std::time::Duration;

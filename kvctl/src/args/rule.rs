@@ -1,6 +1,7 @@
 //! The rules that `check` can require of a cluster.
 
-use crate::time::{for_people, parse_duration};
+use super::units::parse_duration;
+use proto::duration;
 use std::fmt;
 use std::time::Duration;
 
@@ -26,8 +27,8 @@ impl fmt::Display for Rule {
             Self::Healthy => f.write_str("healthy"),
             Self::RingAgreed => f.write_str("ring-agreed"),
             Self::Margin(nodes) => write!(f, "margin>={nodes}"),
-            Self::Lag(limit) => write!(f, "lag<{}", for_people(*limit)),
-            Self::Checked(limit) => write!(f, "checked<{}", for_people(*limit)),
+            Self::Lag(limit) => write!(f, "lag<{}", duration::format(*limit)),
+            Self::Checked(limit) => write!(f, "checked<{}", duration::format(*limit)),
             Self::NoOps => f.write_str("no-ops"),
             Self::SafeToStop(node) => write!(f, "safe-to-stop:{node}"),
         }
@@ -74,8 +75,9 @@ mod tests {
             "no-ops",
             "safe-to-stop:n4",
         ] {
-            let typed = rule.replace("m00s", "m");
-            assert_eq!(parse_rule(&typed).unwrap().to_string(), rule);
+            for typed in [rule, &rule.replace("m00s", "m")] {
+                assert_eq!(parse_rule(typed).unwrap().to_string(), rule);
+            }
         }
         for bad in [
             "",

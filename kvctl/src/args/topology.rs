@@ -1,9 +1,9 @@
 //! Arguments of the commands that change the cluster through a plan or wait for such a change.
 
+use super::units::parse_duration;
 use super::{ModeArg, parse_member};
 use crate::args::rule::{Rule, parse_rule};
 use crate::args::units::{parse_rate, parse_ratio};
-use crate::time::parse_duration;
 use clap::{Args, Subcommand, ValueEnum};
 use std::path::PathBuf;
 use std::time::Duration;

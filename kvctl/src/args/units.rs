@@ -1,5 +1,17 @@
 //! Parsers for durations, sizes, rates and ratios in arguments.
 
+use proto::duration;
+use std::time::Duration;
+
+/// Parses a duration from 1 ms to 49 days. Requests carry timeouts as 32-bit milliseconds.
+pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
+    let ms = duration::parse_ms(text).ok_or("is not a time such as 500ms, 10s or 1h30m")?;
+    if !(1..=u64::from(u32::MAX)).contains(&ms) {
+        return Err("must be between 1ms and 49 days".to_owned());
+    }
+    Ok(Duration::from_millis(ms))
+}
+
 /// Bytes a second: `60MiB/s`, `60MiB`, `500KB/s`; `0` and `none` are no bound, which is 0.
 pub(crate) fn parse_rate(text: &str) -> Result<u64, String> {
     if matches!(text, "0" | "none") {
@@ -19,24 +31,6 @@ pub(crate) fn parse_ratio(text: &str) -> Result<f64, String> {
         .ok()
         .filter(|ratio| (0.0..=1.0).contains(ratio))
         .ok_or_else(|| "is not a share such as 5% or 0.05".to_owned())
-}
-
-/// `1 partition`, `2 partitions`.
-pub(crate) fn counted(count: u64, noun: &str) -> String {
-    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
-}
-
-/// Two amounts in the unit of the second: `57.1/91.6 GiB`.
-pub(crate) fn of_bytes(done: u64, total: u64) -> String {
-    const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
-    let (mut unit, mut scale) = (0, 1.0_f64);
-    while total.max(done) as f64 / scale >= 1023.95 && unit + 1 < UNITS.len() {
-        (unit, scale) = (unit + 1, scale * 1024.0);
-    }
-    match unit {
-        0 => format!("{done}/{total} B"),
-        unit => format!("{:.1}/{:.1} {}", done as f64 / scale, total as f64 / scale, UNITS[unit]),
-    }
 }
 
 /// Bytes with their unit: `100B`, `4KiB`.
@@ -66,6 +60,16 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_duration_needs_a_unit_and_must_be_in_range() {
+        for (text, ms) in [("500ms", 500), ("1.5s", 1_500), ("2m", 120_000), ("1d", 86_400_000)] {
+            assert_eq!(parse_duration(text), Ok(Duration::from_millis(ms)));
+        }
+        for bad in ["", "5", "s", "0", "0s", "-1s", "400us", "50d", "99999999999999h"] {
+            assert!(parse_duration(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
     fn a_rate_needs_its_unit_and_none_is_no_bound() {
         for (text, bytes) in [
             ("60MiB/s", 60 << 20),
@@ -90,13 +94,5 @@ mod tests {
         for bad in ["", "%", "101%", "5", "-1%", "NaN"] {
             assert!(parse_ratio(bad).is_err(), "{bad}");
         }
-    }
-
-    #[test]
-    fn two_amounts_share_a_unit() {
-        assert_eq!(of_bytes(57 << 30, 91 << 30), "57.0/91.0 GiB");
-        assert_eq!(of_bytes(1 << 20, 2 << 30), "0.0/2.0 GiB");
-        assert_eq!(of_bytes(3, 1000), "3/1000 B");
-        assert_eq!(of_bytes(0, 0), "0/0 B");
     }
 }

@@ -26,10 +26,14 @@ use cluster::{
     check, debug, events, export, history, hot, locate, nodes, ring, status, views, watch,
 };
 use data::{delete, edit, exists, get, incr, ls, put, resolve, sets, siblings, touch};
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use maintenance::jobs::{self, Wanted};
 use maintenance::{certs, hints};
 use proto::v1::{CompactView, GcView, HintAction, RepairView, ScrubView};
 use topology::{init, keyspaces, members, ops, plan, quorum};
+
+type Running<'a> = BoxFuture<'a, Result<Exit, Failure>>;
 
 /// Runs one command.
 pub(crate) async fn run(settings: Settings, command: Command) -> Result<Exit, Failure> {
@@ -115,54 +119,57 @@ fn patient(settings: Settings, command: &Command) -> Settings {
     }
 }
 
-async fn dispatch(
-    settings: &Settings,
-    connection: &Connection,
+/// Boxes each command, so that all of them are not inlined into one huge state machine.
+fn dispatch<'a>(
+    settings: &'a Settings,
+    connection: &'a Connection,
     command: Command,
-) -> Result<Exit, Failure> {
+) -> Running<'a> {
     match command {
-        Command::Get(args) => get::run(settings, connection, args).await,
-        Command::Put(args) => put::run(settings, connection, args).await,
-        Command::Delete(args) => delete::run(settings, connection, args).await,
-        Command::Exists(args) => exists::run(settings, connection, args).await,
-        Command::Incr(args) => incr::run(settings, connection, args).await,
-        Command::Touch(args) => touch::run(settings, connection, args).await,
-        Command::Ls(args) => ls::run(settings, connection, args).await,
-        Command::Sadd(args) => sets::add(settings, connection, args).await,
-        Command::Srem(args) => sets::remove(settings, connection, args).await,
-        Command::Smembers(args) => sets::list(settings, connection, args).await,
+        Command::Get(args) => get::run(settings, connection, args).boxed(),
+        Command::Put(args) => put::run(settings, connection, args).boxed(),
+        Command::Delete(args) => delete::run(settings, connection, args).boxed(),
+        Command::Exists(args) => exists::run(settings, connection, args).boxed(),
+        Command::Incr(args) => incr::run(settings, connection, args).boxed(),
+        Command::Touch(args) => touch::run(settings, connection, args).boxed(),
+        Command::Ls(args) => ls::run(settings, connection, args).boxed(),
+        Command::Sadd(args) => sets::add(settings, connection, args).boxed(),
+        Command::Srem(args) => sets::remove(settings, connection, args).boxed(),
+        Command::Smembers(args) => sets::list(settings, connection, args).boxed(),
         Command::Siblings(Siblings::List { prefix, limit }) => {
-            siblings::list(settings, connection, prefix, limit).await
+            siblings::list(settings, connection, prefix, limit).boxed()
         }
-        Command::Resolve(args) => resolve::run(settings, connection, args).await,
-        Command::Edit(args) => edit::run(settings, connection, args).await,
-        Command::Locate(args) => locate::run(settings, connection, args).await,
-        Command::Load(args) => load::run(settings, connection, args).await,
-        Command::Dump(args) => dump::run(settings, connection, args).await,
-        Command::Backup(command) => backup::run(settings, connection, command).await,
-        Command::Bench(args) => bench::run(settings, connection, args).await,
-        Command::Status { watch: None } => status::run(settings, connection).await,
-        Command::Status { watch: Some(every) } => watch::status(settings, connection, every).await,
-        Command::Events(args) => events::run(settings, connection, args).await,
-        Command::Hot(args) => hot::run(settings, connection, args).await,
-        Command::Check(args) => check::run(settings, connection, args).await,
-        Command::Nodes(command) => nodes_command(settings, connection, command).await,
-        Command::Ring(Ring::Views) => views::run(settings, connection).await,
-        Command::Ring(Ring::History) => history::run(settings, connection).await,
-        Command::Ring(Ring::Export) => export::run(settings, connection).await,
+        Command::Resolve(args) => resolve::run(settings, connection, args).boxed(),
+        Command::Edit(args) => edit::run(settings, connection, args).boxed(),
+        Command::Locate(args) => locate::run(settings, connection, args).boxed(),
+        Command::Load(args) => load::run(settings, connection, args).boxed(),
+        Command::Dump(args) => dump::run(settings, connection, args).boxed(),
+        Command::Backup(command) => backup::run(settings, connection, command).boxed(),
+        Command::Bench(args) => bench::run(settings, connection, args).boxed(),
+        Command::Status { watch: None } => status::run(settings, connection).boxed(),
+        Command::Status { watch: Some(every) } => {
+            watch::status(settings, connection, every).boxed()
+        }
+        Command::Events(args) => events::run(settings, connection, args).boxed(),
+        Command::Hot(args) => hot::run(settings, connection, args).boxed(),
+        Command::Check(args) => check::run(settings, connection, args).boxed(),
+        Command::Nodes(command) => nodes_command(settings, connection, command),
+        Command::Ring(Ring::Views) => views::run(settings, connection).boxed(),
+        Command::Ring(Ring::History) => history::run(settings, connection).boxed(),
+        Command::Ring(Ring::Export) => export::run(settings, connection).boxed(),
         Command::Ring(Ring::Show { node, lagging, by }) => {
-            ring::show(settings, connection, by, ring::Which { node, lagging }).await
+            ring::show(settings, connection, by, ring::Which { node, lagging }).boxed()
         }
-        Command::Keyspaces(command) => keyspaces_command(settings, connection, command).await,
-        Command::Quorum(command) => quorum::run(settings, connection, command).await,
-        Command::Rebalance(args) => members::rebalance(settings, connection, args).await,
-        Command::Plan(command) => plan::run(settings, connection, command).await,
-        Command::Ops(command) => ops::run(settings, connection, command).await,
+        Command::Keyspaces(command) => keyspaces_command(settings, connection, command),
+        Command::Quorum(command) => quorum::run(settings, connection, command).boxed(),
+        Command::Rebalance(args) => members::rebalance(settings, connection, args).boxed(),
+        Command::Plan(command) => plan::run(settings, connection, command).boxed(),
+        Command::Ops(command) => ops::run(settings, connection, command).boxed(),
         Command::Scrub(Scrub::Start { node }) => {
-            jobs::run::<ScrubView>(settings, connection, Wanted::Start, node).await
+            jobs::run::<ScrubView>(settings, connection, Wanted::Start, node).boxed()
         }
         Command::Scrub(Scrub::Status { node }) => {
-            jobs::run::<ScrubView>(settings, connection, Wanted::Status, node).await
+            jobs::run::<ScrubView>(settings, connection, Wanted::Status, node).boxed()
         }
         Command::Hints(action) => {
             let (action, node, target) = match action {
@@ -172,71 +179,77 @@ async fn dispatch(
                 Hints::Replay { node } => (HintAction::Replay, node, None),
                 Hints::Drop { node, target } => (HintAction::Drop, node, Some(target)),
             };
-            hints::run(settings, connection, action, hints::Which { node, target }).await
+            hints::run(settings, connection, action, hints::Which { node, target }).boxed()
         }
         Command::Gc(Gc::Run { node }) => {
-            jobs::run::<GcView>(settings, connection, Wanted::Start, node).await
+            jobs::run::<GcView>(settings, connection, Wanted::Start, node).boxed()
         }
         Command::Gc(Gc::Status { node }) => {
-            jobs::run::<GcView>(settings, connection, Wanted::Status, node).await
+            jobs::run::<GcView>(settings, connection, Wanted::Status, node).boxed()
         }
-        Command::Certs(Certs::List { node }) => certs::list(settings, connection, node).await,
-        Command::Certs(Certs::Reload { node }) => certs::reload(settings, connection, node).await,
+        Command::Certs(Certs::List { node }) => certs::list(settings, connection, node).boxed(),
+        Command::Certs(Certs::Reload { node }) => certs::reload(settings, connection, node).boxed(),
         Command::Compact(Compact::Start { node }) => {
-            jobs::run::<CompactView>(settings, connection, Wanted::Start, node).await
+            jobs::run::<CompactView>(settings, connection, Wanted::Start, node).boxed()
         }
         Command::Compact(Compact::Status { node }) => {
-            jobs::run::<CompactView>(settings, connection, Wanted::Status, node).await
+            jobs::run::<CompactView>(settings, connection, Wanted::Status, node).boxed()
         }
         Command::Repair(Repair::Start { node }) => {
-            jobs::run::<RepairView>(settings, connection, Wanted::Start, node).await
+            jobs::run::<RepairView>(settings, connection, Wanted::Start, node).boxed()
         }
         Command::Repair(Repair::Status { node }) => {
-            jobs::run::<RepairView>(settings, connection, Wanted::Status, node).await
+            jobs::run::<RepairView>(settings, connection, Wanted::Status, node).boxed()
         }
-        Command::Debug(Debug::Bundle) => debug::bundle(settings, connection).await,
-        Command::Cluster(Cluster::Init(args)) => init::run(settings, args).await,
-        Command::Completions { shell } => completions::run(shell),
-        Command::Man { command, out_dir } => man::run(&command, out_dir.as_deref()),
-        Command::Schema { name } => schema::run(settings, &name),
-        Command::Version => version::run(settings, connection).await,
-        Command::Help { topic } => help::run(settings, &topic),
+        Command::Debug(Debug::Bundle) => debug::bundle(settings, connection).boxed(),
+        Command::Cluster(Cluster::Init(args)) => init::run(settings, args).boxed(),
+        Command::Completions { shell } => async move { completions::run(shell) }.boxed(),
+        Command::Man { command, out_dir } => {
+            async move { man::run(&command, out_dir.as_deref()) }.boxed()
+        }
+        Command::Schema { name } => async move { schema::run(settings, &name) }.boxed(),
+        Command::Version => version::run(settings, connection).boxed(),
+        Command::Help { topic } => async move { help::run(settings, &topic) }.boxed(),
     }
 }
 
-async fn nodes_command(
-    settings: &Settings,
-    connection: &Connection,
+fn nodes_command<'a>(
+    settings: &'a Settings,
+    connection: &'a Connection,
     command: Nodes,
-) -> Result<Exit, Failure> {
+) -> Running<'a> {
     match command {
         Nodes::List { state, zone, sort } => {
-            nodes::list(settings, connection, state, zone, sort).await
+            nodes::list(settings, connection, state, zone, sort).boxed()
         }
-        Nodes::Show { node } => nodes::show(settings, connection, &node).await,
-        Nodes::Add(args) => members::add(settings, connection, args).await,
-        Nodes::Remove(args) => members::remove(settings, connection, args).await,
-        Nodes::Replace(args) => members::replace(settings, connection, args).await,
-        Nodes::Set(args) => members::set(settings, connection, args).await,
-        Nodes::Drain(args) => members::drain(settings, connection, args).await,
-        Nodes::Undrain { node } => members::undrain(settings, connection, node).await,
-        Nodes::Wait(args) => members::wait(settings, connection, args).await,
+        Nodes::Show { node } => {
+            async move { nodes::show(settings, connection, &node).await }.boxed()
+        }
+        Nodes::Add(args) => members::add(settings, connection, args).boxed(),
+        Nodes::Remove(args) => members::remove(settings, connection, args).boxed(),
+        Nodes::Replace(args) => members::replace(settings, connection, args).boxed(),
+        Nodes::Set(args) => members::set(settings, connection, args).boxed(),
+        Nodes::Drain(args) => members::drain(settings, connection, args).boxed(),
+        Nodes::Undrain { node } => members::undrain(settings, connection, node).boxed(),
+        Nodes::Wait(args) => members::wait(settings, connection, args).boxed(),
     }
 }
 
-async fn keyspaces_command(
-    settings: &Settings,
-    connection: &Connection,
+fn keyspaces_command<'a>(
+    settings: &'a Settings,
+    connection: &'a Connection,
     command: Keyspaces,
-) -> Result<Exit, Failure> {
+) -> Running<'a> {
     match command {
-        Keyspaces::List => keyspaces::list(settings, connection).await,
-        Keyspaces::Show { name } => keyspaces::show(settings, connection, &name).await,
+        Keyspaces::List => keyspaces::list(settings, connection).boxed(),
+        Keyspaces::Show { name } => {
+            async move { keyspaces::show(settings, connection, &name).await }.boxed()
+        }
         Keyspaces::Create { name, policy, value_bytes_max } => {
-            keyspaces::create(settings, connection, name, policy, value_bytes_max).await
+            keyspaces::create(settings, connection, name, policy, value_bytes_max).boxed()
         }
         Keyspaces::Delete { name, propose } => {
-            keyspaces::delete(settings, connection, name, propose).await
+            keyspaces::delete(settings, connection, name, propose).boxed()
         }
     }
 }

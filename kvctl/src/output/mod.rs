@@ -11,7 +11,7 @@ use crate::error::Failure;
 use crate::exit::Exit;
 use crate::printable::printable;
 use crate::time::rfc3339;
-use crate::value::hex;
+use proto::format::hex;
 use proto::v1::ClusterView;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -33,7 +33,7 @@ pub(crate) struct Envelope<T> {
 }
 
 /// A cluster in the envelope.
-#[derive(Debug, JsonSchema, Serialize)]
+#[derive(Clone, Debug, JsonSchema, Serialize)]
 pub(crate) struct ClusterName {
     pub name: String,
     pub id: String,
@@ -83,23 +83,47 @@ impl<T: Serialize> Answer<'_, T> {
 
     /// The answer in the form that is wanted.
     pub(crate) fn text(&self, settings: &Settings) -> Result<String, Failure> {
-        Ok(match settings.format {
-            Format::Json => pretty(self.envelope)?,
-            Format::Jsonl => lines(self.envelope)?,
-            Format::Tsv => self.table.tsv(),
-            Format::Name => self.names.iter().map(|name| format!("{name}\n")).collect(),
-            Format::Table | Format::Raw | Format::Svg => self.for_people(settings, false),
-            Format::Wide => self.for_people(settings, true),
-        })
+        render(settings, &self.envelope.erased(), &self.heading, &self.table, &self.names)
     }
+}
 
-    fn for_people(&self, settings: &Settings, wide: bool) -> String {
-        let heading = match settings.stdout.columns {
-            Some(columns) => sentences(&self.heading, columns),
-            None => self.heading.clone(),
-        };
-        heading + &self.table.shown(wide, settings.stdout)
+/// A value with its type erased, so that the JSON serializers are compiled once rather than for the
+/// result type of every command.
+type Erased<'a> = &'a dyn erased_serde::Serialize;
+
+impl<T: Serialize> Envelope<T> {
+    fn erased(&self) -> Envelope<Erased<'_>> {
+        Envelope {
+            schema: self.schema,
+            cluster: self.cluster.clone(),
+            viewpoint: self.viewpoint.clone(),
+            ring: self.ring.clone(),
+            observed_at: self.observed_at.clone(),
+            data: &self.data,
+        }
     }
+}
+
+fn render(
+    settings: &Settings,
+    envelope: &Envelope<Erased<'_>>,
+    heading: &str,
+    table: &Table,
+    names: &[String],
+) -> Result<String, Failure> {
+    Ok(match settings.format {
+        Format::Json => pretty(envelope)?,
+        Format::Jsonl => lines(envelope)?,
+        Format::Tsv => table.tsv(),
+        Format::Name => names.iter().map(|name| format!("{name}\n")).collect(),
+        Format::Table | Format::Wide | Format::Raw | Format::Svg => {
+            let heading = match settings.stdout.columns {
+                Some(columns) => sentences(heading, columns),
+                None => heading.to_owned(),
+            };
+            heading + &table.shown(settings.format == Format::Wide, settings.stdout)
+        }
+    })
 }
 
 /// Sentences broken between words rather than where a terminal ends. Lines that are set in are drawings,
@@ -114,21 +138,21 @@ fn sentences(text: &str, columns: usize) -> String {
 }
 
 /// A JSON document with its newline.
-pub(crate) fn pretty(value: &impl Serialize) -> Result<String, Failure> {
+pub(crate) fn pretty(value: Erased<'_>) -> Result<String, Failure> {
     let text = serde_json::to_string_pretty(value);
     text.map(|text| text + "\n").map_err(|error| Failure::internal(error.to_string()))
 }
 
-/// A JSON object on one line.
+/// A JSON object on one line. Generic, because `dump` calls it for every record.
 pub(crate) fn one_line(value: &impl Serialize) -> Result<String, Failure> {
     let text = serde_json::to_string(value);
     text.map(|text| text + "\n").map_err(|error| Failure::internal(error.to_string()))
 }
 
 /// Prints a JSON value in the JSON form that is wanted.
-pub(crate) fn print_json(settings: &Settings, value: &impl Serialize) -> Result<(), Failure> {
+pub(crate) fn print_json(settings: &Settings, value: Erased<'_>) -> Result<(), Failure> {
     let text = match settings.format {
-        Format::Jsonl => one_line(value)?,
+        Format::Jsonl => one_line(&value)?,
         _ => pretty(value)?,
     };
     write(text.as_bytes())
@@ -169,8 +193,8 @@ fn asks_for_json(args: &[String], env: Option<&str>) -> bool {
 }
 
 /// The envelope on one line; of a list, each element on its own.
-fn lines<T: Serialize>(envelope: &Envelope<T>) -> Result<String, Failure> {
-    let data = serde_json::to_value(&envelope.data)
+fn lines(envelope: &Envelope<Erased<'_>>) -> Result<String, Failure> {
+    let data = serde_json::to_value(envelope.data)
         .map_err(|error| Failure::internal(error.to_string()))?;
     match data {
         serde_json::Value::Array(elements) => elements.iter().map(one_line).collect(),
@@ -205,7 +229,7 @@ mod tests {
                 "data": [1, 2],
             })
         );
-        assert_eq!(lines(&envelope).unwrap(), "1\n2\n");
+        assert_eq!(lines(&envelope.erased()).unwrap(), "1\n2\n");
         let bare = serde_json::to_value(Envelope::bare("kvctl.test/v1", "x")).unwrap();
         assert!(bare.get("cluster").is_none() && bare.get("ring").is_none());
     }

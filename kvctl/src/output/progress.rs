@@ -1,9 +1,10 @@
 //! Progress of a bulk command: a bar on a terminal, timestamped lines otherwise.
 
 use crate::config::Settings;
-use crate::time::{for_people, now_ms, time_of_day};
-use crate::value::size;
+use crate::time::{now_ms, time_of_day};
 use indicatif::{ProgressBar, ProgressStyle};
+use proto::duration;
+use proto::format::size;
 use std::io::{self, IsTerminal, Write};
 use std::time::{Duration, Instant};
 
@@ -33,16 +34,16 @@ pub(crate) struct Progress {
     shown: Shown,
     total: Option<u64>,
     started: Instant,
-    pace: Pace,
+    pace: LineThrottle,
 }
 
 /// When the next line is due: soon enough to see that it gets on, never so often that it floods.
-pub(crate) struct Pace {
+pub(crate) struct LineThrottle {
     last_line: Instant,
     last_percent: u64,
 }
 
-impl Pace {
+impl LineThrottle {
     /// Starts now, from nothing.
     pub(crate) fn new() -> Self {
         Self { last_line: Instant::now(), last_percent: 0 }
@@ -81,7 +82,7 @@ impl Progress {
             shown,
             total: total.filter(|total| *total > 0),
             started: Instant::now(),
-            pace: Pace::new(),
+            pace: LineThrottle::new(),
         }
     }
 
@@ -133,7 +134,7 @@ fn line(verb: &str, tally: &Tally, total: Option<u64>, elapsed: Duration) -> Str
         text += &format!(
             " {}% eta={}",
             tally.source_bytes * 100 / total,
-            for_people(Duration::from_secs_f64(left))
+            duration::format(Duration::from_secs_f64(left))
         );
     }
     text + &format!(" failed={}", tally.failed)

@@ -5,7 +5,7 @@ use super::choices::{Choice, Then};
 use super::{App, Effect, Rights};
 use crate::change::{AdminAction, Answer, Form, Request};
 use crate::keymap::{Action, Edit};
-use crate::state::hex;
+use proto::format::hex;
 use proto::v1::Plan;
 
 /// A change on its way.

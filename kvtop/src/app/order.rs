@@ -1,7 +1,8 @@
 //! Which nodes are on screen, and in what order.
 
 use super::{App, Screen};
-use crate::state::{Cluster, Filter, Level, Node, Sort, Uid, by_name};
+use crate::state::{Cluster, Filter, Level, Node, Sort, Uid};
+use proto::natural;
 use std::cmp::{Ordering, Reverse};
 use std::collections::BTreeSet;
 
@@ -99,7 +100,7 @@ impl App {
             Screen::Requests => (u8::from(node.is_failing()), 0),
             _ => (node.level() as u8, 0),
         };
-        let by_name = |a: &Node, b: &Node| by_name(&a.seen.name, &b.seen.name);
+        let by_name = |a: &Node, b: &Node| natural::order(&a.seen.name, &b.seen.name);
         let compare = |a: &Node, b: &Node| -> Ordering {
             let by = match self.sort {
                 Some(sort) => sort.compare(a, b, now),
@@ -108,7 +109,10 @@ impl App {
             by.then_with(|| by_name(a, b))
         };
         let mut nodes: Vec<&Node> = cluster.nodes.iter().collect();
-        nodes.sort_by(|a, b| if self.reversed { compare(b, a) } else { compare(a, b) });
+        proto::sort::by(
+            &mut nodes,
+            |a, b| if self.reversed { compare(b, a) } else { compare(a, b) },
+        );
         nodes
     }
 }

@@ -233,7 +233,9 @@ impl App {
     pub fn addresses(&self) -> Vec<String> {
         let nodes = self.live.iter().flat_map(|cluster| &cluster.nodes);
         let mut nodes: Vec<_> = nodes.filter(|node| !node.seen.address.is_empty()).collect();
-        nodes.sort_by_key(|node| (node.state() != proto::v1::NodeState::Up, !node.viewpoint));
+        proto::sort::by_key(&mut nodes, |node| {
+            (node.state() != proto::v1::NodeState::Up, !node.viewpoint)
+        });
         nodes.into_iter().map(|node| node.seen.address.clone()).collect()
     }
 }

@@ -4,15 +4,15 @@ use crate::change::{AdminAction, Answer, Request};
 use proto::client::{Client, root_cause};
 use proto::env::filled;
 use proto::error::detail;
+use proto::rpc::Rpc;
 use proto::v1::change::Change as Wanted;
 use proto::v1::{
     ApplyPlanRequest, Change, DrainRequest, ErrorCode, MakePlanRequest, Op, OpsAction, OpsRequest,
     Plan, RepairRequest,
 };
-use std::future::Future;
 use std::time::Duration;
 use tokio::time::timeout;
-use tonic::{Code, Response, Status};
+use tonic::{Code, Status};
 
 /// A plan of a large cluster takes a while, and the nodes agree on a change before they answer.
 const ANSWER_MAX: Duration = Duration::from_secs(20);
@@ -44,8 +44,7 @@ fn of(wanted: Wanted) -> Change {
 }
 
 async fn plan(client: &Client, changes: Vec<Change>) -> Result<Plan, Status> {
-    let mut admin = client.admin();
-    answered(admin.make_plan(MakePlanRequest { changes })).await
+    answered(client, MakePlanRequest { changes }).await
 }
 
 /// Applies a plan. It has a name, so that it can be found though the answer is lost.
@@ -63,7 +62,7 @@ async fn apply(client: &Client, accepted: Plan) -> Answer {
         by: who(),
         force: accepted.forces,
     };
-    let status = match answered(client.admin().apply_plan(request)).await {
+    let status = match answered(client, request).await {
         Ok(op) => return Answer::Done(begun(&op)),
         Err(status) => status,
     };
@@ -87,12 +86,11 @@ fn begun(op: &Op) -> String {
 }
 
 async fn act(client: &Client, action: AdminAction) -> Result<String, Status> {
-    let mut admin = client.admin();
     match action {
         AdminAction::Change(_) => Err(Status::internal("a change needs a plan")),
         AdminAction::Serving { node, on } => {
             let request = DrainRequest { node: node.clone(), on: !on };
-            let left = answered(admin.drain(request)).await?.requests;
+            let left = answered(client, request).await?.requests;
             Ok(match on {
                 true => format!("{node} takes requests again"),
                 false => format!("{node} takes no new requests; {left} are under way"),
@@ -102,12 +100,12 @@ async fn act(client: &Client, action: AdminAction) -> Result<String, Status> {
             let action = if on { OpsAction::Resume } else { OpsAction::Pause };
             let request =
                 OpsRequest { action: action.into(), op: op.clone(), ..Default::default() };
-            answered(admin.ops(request)).await?;
+            answered(client, request).await?;
             Ok(format!("{op} {}", if on { "moves copies again" } else { "is paused" }))
         }
         AdminAction::Repair { node } => {
             let request = RepairRequest { start: true, node: node.clone() };
-            let reply = answered(admin.repair(request)).await?;
+            let reply = answered(client, request).await?;
             match reply.nodes.iter().find(|view| !view.error.is_empty()) {
                 Some(view) => Err(Status::unavailable(format!("{}: {}", view.node, view.error))),
                 None => Ok(format!("{node} compares its copies. View 3 shows how far it is")),
@@ -116,9 +114,9 @@ async fn act(client: &Client, action: AdminAction) -> Result<String, Status> {
     }
 }
 
-async fn answered<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Status> {
-    match timeout(ANSWER_MAX, call).await {
-        Ok(answer) => answer.map(Response::into_inner),
+async fn answered<R: Rpc>(client: &Client, request: R) -> Result<R::Reply, Status> {
+    match timeout(ANSWER_MAX, client.call(request, None)).await {
+        Ok(answer) => answer,
         Err(_) => {
             let what = format!("the node did not answer within {} s", ANSWER_MAX.as_secs());
             Err(Status::deadline_exceeded(what))

@@ -4,13 +4,13 @@ use super::events::{Events, Since};
 use crate::event::{Event, Feed};
 use crate::state::{Meanings, Wanted, alternatives};
 use proto::client::Client;
+use proto::rpc::Rpc;
 use proto::v1::{
     GetLayoutRequest, GetPartitionsRequest, GetSafetyRequest, OpsAction, OpsRequest, RepairRequest,
 };
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
-use tonic::{Response, Status};
 
 /// Time between an answer and the next question.
 const EVERY: Duration = Duration::from_secs(2);
@@ -25,17 +25,16 @@ pub(super) async fn run(
     since: Since,
     events: mpsc::Sender<Event>,
 ) {
-    let mut admin = client.admin();
     let mut of_all = Events::new(since);
     loop {
         let now = wanted.borrow_and_update().clone();
         let mut told = Vec::new();
         if now.layout {
-            let asked = answered(admin.get_layout(GetLayoutRequest {})).await;
+            let asked = answered(&client, GetLayoutRequest {}).await;
             told.extend(asked.map(|view| Feed::Layout(Box::new(view))));
         }
         if now.safety {
-            let asked = answered(admin.get_safety(GetSafetyRequest::default())).await;
+            let asked = answered(&client, GetSafetyRequest::default()).await;
             told.extend(asked.map(|reply| Feed::Safety(Box::new(reply))));
         }
         if let Some(keyspace) = &now.keyspace {
@@ -43,19 +42,19 @@ pub(super) async fn run(
         }
         if now.ops {
             let request = OpsRequest { action: OpsAction::List.into(), ..Default::default() };
-            let asked = answered(admin.ops(request)).await;
+            let asked = answered(&client, request).await;
             told.extend(asked.map(|reply| Feed::Ops(Box::new(reply))));
         }
         if now.events {
             told.extend(of_all.ask(&client).await.map(|reply| Feed::Events(Box::new(reply))));
         }
         if now.partitions {
-            let asked = answered(admin.get_partitions(GetPartitionsRequest::default())).await;
+            let asked = answered(&client, GetPartitionsRequest::default()).await;
             told.extend(asked.map(|reply| Feed::Partitions(Box::new(reply))));
         }
         if now.repair {
             let request = RepairRequest { start: false, node: String::new() };
-            let asked = answered(admin.repair(request)).await;
+            let asked = answered(&client, request).await;
             told.extend(asked.map(|reply| Feed::Repair(Box::new(reply))));
         }
         for feed in told {
@@ -72,19 +71,18 @@ pub(super) async fn run(
 
 /// What its values mean now, and what others would.
 async fn meanings(client: &Client, keyspace: &str) -> Option<Meanings> {
-    let mut admin = client.admin();
     let keyspace = keyspace.to_owned();
     let request = GetSafetyRequest { keyspace: keyspace.clone(), ..Default::default() };
-    let now = answered(admin.get_safety(request.clone())).await?.now?;
+    let now = answered(client, request.clone()).await?.now?;
     let mut all = vec![now];
     for (r, w, mode) in alternatives(&now) {
         let (r, w, mode) = (Some(r), Some(w), Some(mode.into()));
         let other = GetSafetyRequest { r, w, mode, ..request.clone() };
-        all.extend(answered(admin.get_safety(other)).await.and_then(|reply| reply.then));
+        all.extend(answered(client, other).await.and_then(|reply| reply.then));
     }
     Some(Meanings { keyspace, all })
 }
 
-async fn answered<T>(asked: impl Future<Output = Result<Response<T>, Status>>) -> Option<T> {
-    Some(timeout(ANSWER_MAX, asked).await.ok()?.ok()?.into_inner())
+async fn answered<R: Rpc>(client: &Client, request: R) -> Option<R::Reply> {
+    timeout(ANSWER_MAX, client.call(request, None)).await.ok()?.ok()
 }

@@ -39,9 +39,8 @@ impl Events {
             return None;
         }
         let request = EventsRequest { node: String::new(), since_ms: self.since() };
-        match timeout(ANSWER_MAX, client.admin().events(request)).await.ok()? {
+        match timeout(ANSWER_MAX, client.call(request, None)).await.ok()? {
             Ok(reply) => {
-                let reply = reply.into_inner();
                 self.take(&reply);
                 Some(reply)
             }

@@ -3,13 +3,8 @@
 /// Longer text is not taken in.
 const FILTER_CHARS_MAX: usize = 60;
 
-/// What may follow a number, and how much it means: seconds, shares in percent, counts, bytes.
-const UNITS: [(&str, f64); 13] = [
-    ("ms", 0.001),
-    ("s", 1.0),
-    ("m", 60.0),
-    ("h", 3_600.0),
-    ("d", 86_400.0),
+/// Suffixes of values other than durations, and their factors: percentages, counts and bytes.
+const UNITS: [(&str, f64); 8] = [
     ("%", 1.0),
     ("k", 1e3),
     ("M", 1e6),
@@ -86,6 +81,10 @@ fn term(word: &str) -> Option<Term> {
 }
 
 fn value_of(text: &str) -> Option<f64> {
+    let (sign, magnitude) = text.strip_prefix('-').map_or((1.0, text), |rest| (-1.0, rest));
+    if let Some(duration) = proto::duration::parse(magnitude) {
+        return Some(sign * duration.as_secs_f64());
+    }
     let value =
         |(unit, factor): &(&str, f64)| Some(text.strip_suffix(unit)?.parse::<f64>().ok()? * factor);
     UNITS.iter().find_map(value).filter(|value| value.is_finite())
@@ -113,6 +112,7 @@ mod tests {
             assert!(!holds(filter), "{filter}");
         }
         assert!(holds("lag>10000ms disk<0.1k") && !holds("lag>1m"));
+        assert!(holds("lag<1m30s lag>-1s") && !holds("lag>1h30m") && !holds("lag<80us"));
         assert!(!holds("get>0") && !holds("get<9"), "what is not known is neither");
     }
 

@@ -1,7 +1,8 @@
 //! The log: what happened, and who saw it. The viewpoint tells its own events with every sample; those
 //! of all nodes are asked for by the view that shows them.
 
-use super::{Level, Millis, by_name};
+use super::{Level, Millis};
+use proto::natural;
 use proto::v1::{ClusterView, Event, EventsReply};
 use std::collections::{BTreeMap, VecDeque};
 
@@ -128,7 +129,7 @@ impl Log {
         match found.and_then(|at| self.entries.get_mut(at)) {
             Some(entry) if !new.seen_by.is_empty() => {
                 entry.seen_by.extend(new.seen_by);
-                entry.seen_by.sort_by(|a, b| by_name(a, b));
+                proto::sort::by(&mut entry.seen_by, |a, b| natural::order(a, b));
             }
             _ => self.entries.insert(place, new),
         }

@@ -51,7 +51,7 @@ impl Moves {
     /// Those that are, the last to end first.
     pub fn ended(&self) -> Vec<&Op> {
         let mut ended: Vec<&Op> = self.reply.ops.iter().filter(|op| is_over(op)).collect();
-        ended.sort_by_key(|op| std::cmp::Reverse((op.ended_at_ms, op.at_ms)));
+        proto::sort::by_key(&mut ended, |op| std::cmp::Reverse((op.ended_at_ms, op.at_ms)));
         ended
     }
 

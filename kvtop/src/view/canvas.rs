@@ -2,8 +2,8 @@
 
 use crate::event::Target;
 use crate::state::Uid;
-use ratatui::buffer::Buffer;
-use ratatui::layout::{Position, Rect};
+use ratatui_core::buffer::Buffer;
+use ratatui_core::layout::{Position, Rect};
 use std::ops::{Deref, DerefMut};
 
 /// The cells of a frame, used as the [`Buffer`] they are, and its spots.

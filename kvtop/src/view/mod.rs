@@ -9,8 +9,8 @@ mod widgets;
 
 use crate::app::{App, Screen};
 use canvas::Canvas;
-use ratatui::buffer::Buffer;
-use ratatui::layout::Rect;
+use ratatui_core::buffer::Buffer;
+use ratatui_core::layout::Rect;
 use screens::{
     dialog, help, keyspaces, lag, log, moves, node, nodes, output, overview, requests, ring,
 };

@@ -1,8 +1,8 @@
 //! Text and where it goes: written, measured, cut, wrapped, faded.
 
 use super::canvas::Canvas;
-use ratatui::layout::Rect;
-use ratatui::style::{Modifier, Style};
+use ratatui_core::layout::Rect;
+use ratatui_core::style::{Modifier, Style};
 use unicode_width::UnicodeWidthStr;
 
 /// Writes `text` at `x`, `y`, as much of it as lies in `area`; returns where it ends.

@@ -1,8 +1,8 @@
 //! Signs, and colours that only add to them.
 
 use crate::state::Level;
-use ratatui::buffer::Buffer;
-use ratatui::style::{Color, Modifier, Style};
+use ratatui_core::buffer::Buffer;
+use ratatui_core::style::{Color, Modifier, Style};
 
 /// Colours a terminal can show.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,6 +4,7 @@
 
 pub mod buckets;
 pub mod context;
+pub mod duration;
 pub mod token;
 pub mod ttl;
 

@@ -1,4 +1,6 @@
-//! How long a value is to be there, as people and headers write it.
+//! The range and text form of a time to live (TTL).
+
+use crate::duration;
 
 /// The longest time to live: a hundred years, milliseconds. Whoever means longer means for good.
 pub const TTL_MS_MAX: u64 = 100 * 365 * 86_400_000;
@@ -6,23 +8,12 @@ pub const TTL_MS_MAX: u64 = 100 * 365 * 86_400_000;
 /// What a text has to be, for messages.
 pub const WANTED: &str = "a time from 1ms to 100 years such as 30m, 12h or 7d, or 0: for good";
 
-/// Milliseconds of `500ms`, `45s`, `30m`, `12h` or `7d`; 0 of `0`: for good.
+/// Parses a TTL in the [`duration`] syntax and returns milliseconds. Only `0` means no expiry.
 pub fn parse(text: &str) -> Option<u64> {
     if text == "0" {
         return Some(0);
     }
-    let digits = text.bytes().take_while(u8::is_ascii_digit).count();
-    let (number, unit) = text.split_at(digits);
-    let unit_ms = match unit {
-        "ms" => 1,
-        "s" => 1_000,
-        "m" => 60_000,
-        "h" => 3_600_000,
-        "d" => 86_400_000,
-        _ => return None,
-    };
-    let ms = number.parse::<u64>().ok()?.checked_mul(unit_ms)?;
-    Some(ms).filter(|ms| (1..=TTL_MS_MAX).contains(ms))
+    duration::parse_ms(text).filter(|ms| (1..=TTL_MS_MAX).contains(ms))
 }
 
 /// The shortest text that [`parse`] reads as this.
@@ -44,19 +35,9 @@ mod tests {
             assert_eq!(parse(text), Some(ms), "{text}");
             assert_eq!(super::text(ms), text);
         }
-        for text in [
-            "",
-            "0s",
-            "-5m",
-            "+5m",
-            "5",
-            "m",
-            "1.5h",
-            "5 m",
-            "101y",
-            "36501d",
-            "99999999999999999999s",
-        ] {
+        assert_eq!(["1.5h", "1h30m"].map(parse), [Some(5_400_000); 2]);
+        for text in ["", "0s", "-5m", "5", "m", "400us", "101y", "36501d", "99999999999999999999s"]
+        {
             assert_eq!(parse(text), None, "{text}");
         }
     }

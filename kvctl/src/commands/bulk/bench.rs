@@ -13,9 +13,9 @@ mod stats;
 mod transport;
 mod workload;
 
+use proto::format::{counted, size};
 pub(crate) use report::Json;
 
-use crate::args::units::counted;
 use crate::args::{self, Sizes};
 use crate::config::Settings;
 use crate::confirm::if_protected;
@@ -24,7 +24,6 @@ use crate::error::Failure;
 use crate::exit::Exit;
 use crate::http;
 use crate::output::note;
-use crate::value::size;
 use clients::{Chore, Client, Run, together};
 use ledger::{ADDED_MAX, Ledger};
 use live::Live;

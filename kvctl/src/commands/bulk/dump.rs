@@ -150,7 +150,7 @@ impl Dumper<'_> {
         let Tally { keys, bytes, failed, .. } = self.tally;
         let text = format!(
             "dumped {keys} keys, {} in {seconds:.1} s, {failed} failed",
-            value::size(bytes)
+            proto::format::size(bytes)
         );
         output::note(self.settings, &text);
         if self.expiring_files > 0 {

@@ -291,7 +291,7 @@ impl Loader<'_> {
     ) -> Result<Exit, Failure> {
         let seconds = progress.finish().as_secs_f64();
         let Tally { keys, unchanged, skipped, failed, bytes, .. } = score.tally;
-        let size = value::size(bytes);
+        let size = proto::format::size(bytes);
         let mut text = format!("loaded {keys} keys, {size} in {seconds:.1} s, {failed} failed");
         if unchanged > 0 {
             text += &format!(", {unchanged} unchanged");

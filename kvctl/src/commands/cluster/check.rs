@@ -4,7 +4,6 @@ use super::ring;
 use super::safety;
 use crate::args::Check;
 use crate::args::rule::Rule;
-use crate::args::units::counted;
 use crate::commands::cluster::{fresh_view, lag, nodes};
 use crate::config::Settings;
 use crate::connection::Connection;
@@ -13,7 +12,8 @@ use crate::exit::Exit;
 use crate::output::table::{Cell, Table, Tone};
 use crate::output::{Answer, Envelope};
 use crate::poller::Poller;
-use crate::time::for_people;
+use proto::duration;
+use proto::format::counted;
 use proto::v1::{ClusterView, Keyspace, Level, NodeSafety, NodeState, NodeView};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -224,7 +224,7 @@ fn lags(view: &ClusterView, node: &NodeView, limit: Duration) -> Option<String> 
     let known = node.lag.as_ref().is_some_and(lag::is_known);
     let since_ms = node.lag.as_ref().map_or(0, |lag| lag.since_ms);
     match lag::millis(since_ms, known, view.observed_at_ms).map(Duration::from_millis) {
-        Some(age) if age >= limit => Some(format!("lags {}", for_people(age))),
+        Some(age) if age >= limit => Some(format!("lags {}", duration::format(age))),
         Some(_) if known => None,
         _ => Some("may lack writes".to_owned()),
     }
@@ -239,7 +239,7 @@ fn unchecked(view: &ClusterView, node: &NodeView, limit: Duration) -> Option<Str
         0 => Some("was never found equal to all its peers".to_owned()),
         at => {
             let age = Duration::from_millis(view.observed_at_ms.saturating_sub(at));
-            (age >= limit).then(|| format!("was found equal {} ago", for_people(age)))
+            (age >= limit).then(|| format!("was found equal {} ago", duration::format(age)))
         }
     }
 }

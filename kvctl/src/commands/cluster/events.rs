@@ -3,7 +3,7 @@
 use crate::args::Events;
 use crate::args::format::Format;
 use crate::config::Settings;
-use crate::connection::{Connection, Kind, timed};
+use crate::connection::{Connection, Kind};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::{Cell, Table, Tone};
@@ -69,9 +69,9 @@ pub(crate) async fn run(
 
 async fn ask(connection: &Connection, node: &str, since_ms: u64) -> Result<EventsReply, Failure> {
     connection
-        .call("asking for events", Kind::Read, |client, budget| {
-            let request = timed(EventsRequest { node: node.to_owned(), since_ms }, budget);
-            async move { client.admin().events(request).await }
+        .call("asking for events", Kind::Read, |_| EventsRequest {
+            node: node.to_owned(),
+            since_ms,
         })
         .await
 }
@@ -117,7 +117,7 @@ impl Last {
 
 /// Events in the order of their time; what several nodes saw at about the same time is one.
 fn together(mut events: Vec<(String, Event)>) -> Vec<Seen> {
-    events.sort_by_key(|(_, event)| event.at_ms);
+    proto::sort::by_key(&mut events, |(_, event)| event.at_ms);
     let mut all: Vec<Seen> = Vec::new();
     for (node, event) in events {
         let level = level_name(event.level());

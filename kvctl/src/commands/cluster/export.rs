@@ -8,7 +8,7 @@ use crate::error::Failure;
 use crate::exit::Exit;
 use crate::keyspace::KeyspaceJson;
 use crate::output::{self, Envelope, print_json};
-use crate::value::hex;
+use proto::format::hex;
 use proto::natural;
 use proto::v1::{LayoutView, Member};
 use schemars::JsonSchema;

@@ -10,7 +10,7 @@ use crate::exit::Exit;
 use crate::output::table::Table;
 use crate::output::{Answer, Envelope};
 use crate::time::rfc3339;
-use crate::value::hex;
+use proto::format::hex;
 use proto::v1::{ClusterView, Op, OpsAction};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -98,7 +98,7 @@ fn rings(view: &ClusterView, ops: &[Op]) -> Vec<Past> {
             },
         ));
     }
-    rings.sort_by_key(|(depth, _)| std::cmp::Reverse(*depth));
+    proto::sort::by_key(&mut rings, |(depth, _)| std::cmp::Reverse(*depth));
     rings.into_iter().map(|(_, ring)| ring).collect()
 }
 

@@ -1,7 +1,7 @@
 //! Formats replication lag. Unknown lag is shown as `?`, never as 0.
 
 use crate::output::table::{Cell, Tone};
-use crate::time::for_people;
+use proto::duration;
 use proto::v1::Lag;
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ pub(crate) fn cell(since_ms: u64, known: bool, now_ms: u64) -> Cell {
     let more = if known { "" } else { " or more" };
     match since_ms {
         0 => "0".into(),
-        _ => Cell::toned(for_people(Duration::from_millis(age_ms)) + more, tone),
+        _ => Cell::toned(duration::format(Duration::from_millis(age_ms)) + more, tone),
     }
 }
 
@@ -46,7 +46,7 @@ pub(crate) fn millis(since_ms: u64, known: bool, now_ms: u64) -> Option<u64> {
 pub(crate) fn age_cell(at_ms: u64, now_ms: u64) -> Cell {
     match at_ms {
         0 => "?".into(),
-        at => for_people(Duration::from_millis(now_ms.saturating_sub(at))).into(),
+        at => duration::format(Duration::from_millis(now_ms.saturating_sub(at))).into(),
     }
 }
 

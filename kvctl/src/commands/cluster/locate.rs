@@ -3,13 +3,14 @@
 use super::nodes::{state_cell, state_name};
 use crate::args::Locate;
 use crate::config::Settings;
-use crate::connection::{Connection, Kind, timed};
+use crate::connection::{Connection, Kind};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::key;
 use crate::output::table::Table;
 use crate::output::{Answer, Envelope};
-use crate::value::{base64, hex};
+use crate::value::base64;
+use proto::format::hex;
 use proto::v1::{LocateReply, LocateRequest};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -43,9 +44,9 @@ pub(crate) async fn run(
     let key = key::one(args.key)?;
     let doing = format!("locate {}", key::show(&key));
     let reply = connection
-        .call(&doing, Kind::Read, |client, budget| {
-            let request = LocateRequest { keyspace: settings.keyspace.clone(), key: key.clone() };
-            async move { client.admin().locate(timed(request, budget)).await }
+        .call(&doing, Kind::Read, |_| LocateRequest {
+            keyspace: settings.keyspace.clone(),
+            key: key.clone(),
         })
         .await?;
     let heading = format!(

@@ -10,8 +10,9 @@ use crate::exit::Exit;
 use crate::output::table::{Cell, Table, Tone};
 use crate::output::{Answer, Envelope};
 use crate::printable::printable;
-use crate::time::{for_people, rfc3339};
-use crate::value::{hex, size};
+use crate::time::rfc3339;
+use proto::duration;
+use proto::format::{hex, percent, size};
 use proto::histogram::{dense, quantile};
 use proto::natural;
 use proto::v1::{ClusterView, Histogram, Membership, NodeState, NodeStats, NodeView, SeenBy};
@@ -309,11 +310,6 @@ pub(crate) fn deviation_cell(settings: &Settings, share: f64, fair: f64) -> Cell
     Cell::toned(format!("{text} {sign}"), Tone::Warning)
 }
 
-/// A ratio as a percentage.
-pub(crate) fn percent(ratio: f64) -> String {
-    format!("{:.1}%", ratio * 100.0)
-}
-
 fn deviation(share: f64, fair: f64) -> Option<f64> {
     (fair > 0.0).then(|| share / fair - 1.0)
 }
@@ -344,17 +340,17 @@ fn sort(nodes: &mut [NodeView], order: NodeOrder) {
         NodeOrder::Name => natural::sort_by_name(nodes, |node| &node.name),
         NodeOrder::Zone => natural::sort_by_name(nodes, |node| &node.zone),
         // Those that are not up come first: they are what one looks for.
-        NodeOrder::State => nodes.sort_by_key(|node| std::cmp::Reverse(node.state)),
-        NodeOrder::Share => nodes.sort_by(|a, b| b.share_ratio.total_cmp(&a.share_ratio)),
-        NodeOrder::Dev => nodes.sort_by(|a, b| far(b).total_cmp(&far(a))),
+        NodeOrder::State => proto::sort::by_key(nodes, |node| std::cmp::Reverse(node.state)),
+        NodeOrder::Share => proto::sort::by(nodes, |a, b| b.share_ratio.total_cmp(&a.share_ratio)),
+        NodeOrder::Dev => proto::sort::by(nodes, |a, b| far(b).total_cmp(&far(a))),
         // What is known to be missing, the oldest first; then what nobody knows; then nothing.
-        NodeOrder::Lag => nodes.sort_by_key(|node| match node.lag.as_ref() {
+        NodeOrder::Lag => proto::sort::by_key(nodes, |node| match node.lag.as_ref() {
             Some(lag) if lag.since_ms > 0 => (0, lag.since_ms),
             Some(lag) if lag::is_known(lag) => (2, 0),
             _ => (1, 0),
         }),
-        NodeOrder::Keys => nodes.sort_by_key(|node| std::cmp::Reverse(keys(node))),
-        NodeOrder::Disk => nodes.sort_by_key(|node| std::cmp::Reverse(disk(node))),
+        NodeOrder::Keys => proto::sort::by_key(nodes, |node| std::cmp::Reverse(keys(node))),
+        NodeOrder::Disk => proto::sort::by_key(nodes, |node| std::cmp::Reverse(disk(node))),
     }
 }
 
@@ -503,7 +499,7 @@ fn lost_data(node: &NodeView) -> Option<bool> {
 }
 
 fn lasting(now_ms: u64, since_ms: u64) -> Option<String> {
-    (since_ms > 0).then(|| for_people(Duration::from_millis(now_ms.saturating_sub(since_ms))))
+    (since_ms > 0).then(|| duration::format(Duration::from_millis(now_ms.saturating_sub(since_ms))))
 }
 
 fn some_time(unix_ms: u64) -> Option<String> {

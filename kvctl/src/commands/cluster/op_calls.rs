@@ -1,6 +1,6 @@
 //! Admin calls that list and control operations.
 
-use crate::connection::{Connection, Kind, timed};
+use crate::connection::{Connection, Kind};
 use crate::error::Failure;
 use crate::exit::Exit;
 use proto::natural;
@@ -15,12 +15,8 @@ pub(crate) async fn ask(
 ) -> Result<OpsReply, Failure> {
     let request = OpsRequest { action: action.into(), op: op.to_owned(), bytes_per_second };
     // Steering twice is steering once, so all of it may be said again.
-    let mut reply = connection
-        .call("asking for operations", Kind::Read, |client, budget| {
-            let request = timed(request.clone(), budget);
-            async move { client.admin().ops(request).await }
-        })
-        .await?;
+    let mut reply =
+        connection.call("asking for operations", Kind::Read, |_| request.clone()).await?;
     for op in &mut reply.ops {
         natural::sort_by_name(&mut op.pairs, |pair| &pair.to);
         natural::sort_by_name(&mut op.pairs, |pair| &pair.from);

@@ -1,12 +1,11 @@
 //! Formats the progress, rate and stalled transfers of an operation.
 
-use super::nodes::percent;
-use crate::args::units::{counted, of_bytes};
 use crate::config::Settings;
 use crate::output::table::{Cell, Table, Tone};
 use crate::printable::printable;
-use crate::time::{for_people, rfc3339};
-use crate::value::size;
+use crate::time::rfc3339;
+use proto::duration;
+use proto::format::{counted, percent, size, size_progress};
 use proto::op::{is_over, progress, stuck_count};
 use proto::v1::{MoveNode, MovePair, Moving, Op, OpState, Stuck};
 use schemars::JsonSchema;
@@ -209,7 +208,7 @@ pub(crate) fn amounts(op: &Op) -> String {
     let mut parts = Vec::new();
     if op.copies_total > 0 {
         parts.push(format!("{}/{} copies", op.copies_done, op.copies_total));
-        parts.push(of_bytes(op.bytes_done, op.bytes_total));
+        parts.push(size_progress(op.bytes_done, op.bytes_total));
     }
     if op.transitions_total > 0 && op.copies_done >= op.copies_total {
         parts.push(format!("{}/{} partitions closed", op.transitions_closed, op.transitions_total));
@@ -221,7 +220,7 @@ pub(crate) fn amounts(op: &Op) -> String {
         parts.push(format!("limit {}/s per node", size(op.throttle)));
     }
     if op.eta_ms > 0 {
-        parts.push(format!("ETA {}", for_people(Duration::from_millis(op.eta_ms))));
+        parts.push(format!("ETA {}", duration::format(Duration::from_millis(op.eta_ms))));
     }
     parts.join("  ")
 }
@@ -230,7 +229,7 @@ pub(crate) fn amounts(op: &Op) -> String {
 pub(crate) fn line(op: &Op) -> String {
     let mut text = format!("{} {}%", op.id, progress_percent(op));
     if op.copies_total > 0 {
-        let bytes = of_bytes(op.bytes_done, op.bytes_total);
+        let bytes = size_progress(op.bytes_done, op.bytes_total);
         let amounts = format!("{bytes} {}/s", size(op.bytes_per_second).replace(' ', ""));
         let amounts = amounts.replacen(' ', "", 1);
         text += &format!(" {}/{} {amounts}", op.copies_done, op.copies_total);
@@ -239,7 +238,7 @@ pub(crate) fn line(op: &Op) -> String {
         text += &format!(" closed={}/{}", op.transitions_closed, op.transitions_total);
     }
     if op.eta_ms > 0 {
-        text += &format!(" eta={}", for_people(Duration::from_millis(op.eta_ms)));
+        text += &format!(" eta={}", duration::format(Duration::from_millis(op.eta_ms)));
     }
     if op.state() == OpState::Paused {
         text += " paused";
@@ -263,7 +262,7 @@ pub(crate) fn stuck_words(settings: &Settings, stuck: &Stuck, now_ms: u64) -> St
     let mut words = format!("{place}{who} {}: {why}", stuck.step);
     if stuck.since_ms > 0 {
         let age = Duration::from_millis(now_ms.saturating_sub(stuck.since_ms));
-        words += &format!(", for {}", for_people(age));
+        words += &format!(", for {}", duration::format(age));
     }
     if stuck.more > 0 {
         words += &format!(", and {} more", counted(u64::from(stuck.more), "partition"));
@@ -301,7 +300,7 @@ pub(crate) fn paused(op: &Op) -> String {
 /// One operation above its table of pairs.
 pub(crate) fn heading(settings: &Settings, op: &Op, now_ms: u64) -> String {
     let until = if op.ended_at_ms > 0 { op.ended_at_ms } else { now_ms };
-    let age = for_people(Duration::from_millis(until.saturating_sub(op.at_ms)));
+    let age = duration::format(Duration::from_millis(until.saturating_sub(op.at_ms)));
     let mut head = format!("{}  {} {age}", op.id, described(op));
     if !op.by.is_empty() {
         head += &format!("  by {}", op.by);
@@ -354,12 +353,12 @@ pub(crate) fn pairs(settings: &Settings, op: &Op) -> Table {
         .sparing(&["RATE", "DATA", "ETA"]);
     for pair in &op.pairs {
         let done = pair.copies_done >= pair.copies_total;
-        let eta = (pair.eta_ms > 0).then(|| for_people(Duration::from_millis(pair.eta_ms)));
+        let eta = (pair.eta_ms > 0).then(|| duration::format(Duration::from_millis(pair.eta_ms)));
         table.row(vec![
             pair.from.as_str().into(),
             pair.to.as_str().into(),
             format!("{}/{}", pair.copies_done, pair.copies_total).into(),
-            of_bytes(pair.bytes_done, pair.bytes_total).into(),
+            size_progress(pair.bytes_done, pair.bytes_total).into(),
             if done { "-".to_owned() } else { format!("{}/s", size(pair.bytes_per_second)) }.into(),
             eta.unwrap_or_else(|| if done { "-" } else { "?" }.to_owned()).into(),
             pair_state(settings, pair),
@@ -390,8 +389,8 @@ pub(crate) fn moving_words(moving: &Moving) -> String {
 
 #[cfg(test)]
 pub(crate) mod tests {
+    use super::*;
     use crate::args::Global;
-    use crate::commands::*;
     use proto::v1::LayoutRef;
 
     /// Half of a node's copies are there, and one does not come.

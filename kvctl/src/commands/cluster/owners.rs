@@ -1,8 +1,9 @@
 //! `ring show --by node|zone`: ring ownership per node or zone.
 
-use super::nodes::{deviation_cell, node_state_cell, percent, state_cell};
+use super::nodes::{deviation_cell, node_state_cell, state_cell};
 use crate::config::Settings;
 use crate::output::table::Table;
+use proto::format::percent;
 use proto::natural;
 use proto::v1::{self, ClusterView, Keyspace, LayoutView, NodeState};
 use schemars::JsonSchema;

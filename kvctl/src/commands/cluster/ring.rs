@@ -4,15 +4,14 @@ use super::nodes::state_name;
 use super::owners::{Owner, Zone};
 use super::status::cluster_line;
 use crate::args::RingRows;
-use crate::commands::cluster::lag;
-use crate::commands::cluster::owners;
+use crate::commands::cluster::{lag, owners};
 use crate::config::Settings;
-use crate::connection::{Connection, Kind, timed};
+use crate::connection::{Connection, Kind};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::{Cell, Table, Tone};
 use crate::output::{Answer, Envelope};
-use crate::value::hex;
+use proto::format::hex;
 use proto::natural;
 use proto::v1::{
     self, ClusterView, GetLayoutRequest, GetPartitionsRequest, Keyspace, LayoutView, NodeState,
@@ -110,12 +109,7 @@ pub(crate) async fn show(
 
 /// The whole layout.
 pub(crate) async fn layout(connection: &Connection) -> Result<LayoutView, Failure> {
-    connection
-        .call("reading the layout", Kind::Read, |client, budget| {
-            let request = timed(GetLayoutRequest {}, budget);
-            async move { client.admin().get_layout(request).await }
-        })
-        .await
+    connection.call("reading the layout", Kind::Read, |_| GetLayoutRequest {}).await
 }
 
 /// Every partition of a keyspace, or only those a node holds a copy of.
@@ -126,12 +120,8 @@ pub(crate) async fn partitions(
 ) -> Result<PartitionsReply, Failure> {
     let (keyspace, node) = (keyspace.to_owned(), node.unwrap_or_default().to_owned());
     let request = GetPartitionsRequest { keyspace, node };
-    let mut reply = connection
-        .call("asking who holds what", Kind::Read, |client, budget| {
-            let request = timed(request.clone(), budget);
-            async move { client.admin().get_partitions(request).await }
-        })
-        .await?;
+    let mut reply =
+        connection.call("asking who holds what", Kind::Read, |_| request.clone()).await?;
     natural::sort(&mut reply.unheard);
     Ok(reply)
 }

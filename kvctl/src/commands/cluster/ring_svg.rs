@@ -87,7 +87,9 @@ fn words(layout: &LayoutView, keyspace: &Keyspace, partitions: usize) -> String 
 /// Which colour is whose, and how much it holds.
 fn list(layout: &LayoutView, table: &Table, colors: &[String]) -> String {
     let mut members: Vec<usize> = (0..layout.members.len()).collect();
-    members.sort_by(|a, b| natural::order(&layout.members[*a].name, &layout.members[*b].name));
+    proto::sort::by(&mut members, |a, b| {
+        natural::order(&layout.members[*a].name, &layout.members[*b].name)
+    });
     let mut text = String::new();
     for (line, slot) in members.into_iter().enumerate() {
         let copies = table.slots.iter().filter(|it| **it as usize == slot).count();

@@ -1,11 +1,11 @@
 //! Queries how stopping a node, or changing N, R or W, would affect requests.
 
-use crate::args::units::counted;
 use crate::args::{ModeArg, QuorumFlags};
-use crate::connection::{Connection, Kind, timed};
+use crate::connection::{Connection, Kind};
 use crate::error::Failure;
 use crate::keyspace::mode_name;
 use crate::output::table::{Cell, Tone};
+use proto::format::counted;
 use proto::v1::{ClusterView, GetSafetyRequest, Mode, NodeSafety, QuorumMeaning, SafetyReply};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -87,12 +87,7 @@ pub(crate) async fn asked(
 }
 
 async fn ask(connection: &Connection, request: GetSafetyRequest) -> Result<SafetyReply, Failure> {
-    connection
-        .call("asking what is safe", Kind::Read, |client, budget| {
-            let request = timed(request.clone(), budget);
-            async move { client.admin().get_safety(request).await }
-        })
-        .await
+    connection.call("asking what is safe", Kind::Read, |_| request.clone()).await
 }
 
 /// A mode as the contract has it.

@@ -14,7 +14,7 @@ use crate::output::table::{Table, Tone};
 use crate::output::{self, Answer, Envelope};
 use crate::printable::printable;
 use crate::time::rfc3339;
-use crate::value::hex;
+use proto::format::hex;
 use proto::op::summary_progress;
 use proto::v1::{ClusterView, Level, NodeSafety, NodeState, OpSummary, Verdict};
 use schemars::JsonSchema;

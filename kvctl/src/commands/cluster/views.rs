@@ -9,7 +9,7 @@ use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::{Cell, Table, Tone};
 use crate::output::{Answer, Envelope};
-use crate::value::hex;
+use proto::format::hex;
 use proto::v1::{ClusterView, NodeState, SeenBy};
 use schemars::JsonSchema;
 use serde::Serialize;

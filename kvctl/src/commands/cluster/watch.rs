@@ -10,7 +10,8 @@ use crate::output;
 use crate::output::screen::Screen;
 use crate::poller::Poller;
 use crate::printable::printable;
-use crate::time::{for_people, rfc3339};
+use crate::time::rfc3339;
+use proto::duration;
 use proto::v1::ClusterView;
 use std::io;
 use std::time::{Duration, Instant};
@@ -44,7 +45,7 @@ pub(crate) async fn status(
             }
             Some(view) => report(settings, connection, before.as_ref(), view).await?,
             None if is_drawn => {
-                let (age, why) = (for_people(seen.elapsed()), poller.unanswered());
+                let (age, why) = (duration::format(seen.elapsed()), poller.unanswered());
                 let late = format!("STALE {age}, no answer: {}\n", printable(why));
                 draw(&mut screen, &(late + &drawn))?;
             }

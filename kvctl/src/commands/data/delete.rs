@@ -6,7 +6,7 @@ use super::put::{
 };
 use crate::args::Delete;
 use crate::config::Settings;
-use crate::connection::{Connection, Kind, server_ms, timed};
+use crate::connection::{Connection, Kind, server_ms};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::{key, output, value};
@@ -120,13 +120,10 @@ pub(crate) async fn send(
     let delete = DeleteRequest { keyspace, request_id, ..delete };
     let (doing, was_sent) = (format!("delete {}", key::show(&delete.key)), AtomicBool::new(false));
     connection
-        .call(&doing, Kind::Write, |client, budget| {
-            let request = DeleteRequest {
-                timeout_ms: server_ms(budget),
-                retry: was_sent.swap(true, Ordering::Relaxed),
-                ..delete.clone()
-            };
-            async move { client.kv().delete(timed(request, budget)).await }
+        .call(&doing, Kind::Write, |budget| DeleteRequest {
+            timeout_ms: server_ms(budget),
+            retry: was_sent.swap(true, Ordering::Relaxed),
+            ..delete.clone()
         })
         .await
 }

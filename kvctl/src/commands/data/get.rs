@@ -5,7 +5,7 @@ use super::participants::{Quorum, explanation};
 use crate::args::format::Format;
 use crate::args::{Get, SiblingChoice};
 use crate::config::Settings;
-use crate::connection::{Connection, Kind, server_ms, timed};
+use crate::connection::{Connection, Kind, server_ms};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output;
@@ -118,10 +118,9 @@ async fn ask(
 ) -> Result<GetReply, Failure> {
     let doing = format!("get {}", key::show(&request.key));
     connection
-        .call(&doing, Kind::Read, |client, budget| {
+        .call(&doing, Kind::Read, |budget| {
             let (keyspace, timeout_ms) = (settings.keyspace.clone(), server_ms(budget));
-            let request = GetRequest { keyspace, timeout_ms, ..request.clone() };
-            async move { client.kv().get(timed(request, budget)).await }
+            GetRequest { keyspace, timeout_ms, ..request.clone() }
         })
         .await
 }
@@ -129,7 +128,8 @@ async fn ask(
 /// The failure of a key with several values, listing them.
 pub(crate) fn several(key: &[u8], siblings: &[Sibling], advice: &str) -> Failure {
     let shown = key::show(key);
-    let sizes: Vec<String> = siblings.iter().map(|s| value::size(s.value.len() as u64)).collect();
+    let sizes: Vec<String> =
+        siblings.iter().map(|s| proto::format::size(s.value.len() as u64)).collect();
     let width = sizes.iter().map(String::len).max().unwrap_or(0);
     let line = |(number, (sibling, size)): (usize, (&Sibling, &String))| {
         format!(
@@ -306,7 +306,7 @@ fn print_value(settings: &Settings, key: &[u8], bytes: &[u8]) -> Result<(), Fail
         let what = format!(
             "the value of {} is binary: {}, sha256 {}",
             key::show(key),
-            value::size(bytes.len() as u64),
+            proto::format::size(bytes.len() as u64),
             value::sha256(bytes)
         );
         let typed = key::typed(key);

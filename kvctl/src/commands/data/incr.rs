@@ -3,7 +3,7 @@
 use super::put::request_id;
 use crate::args::Incr;
 use crate::config::Settings;
-use crate::connection::{Connection, Kind, server_ms, timed};
+use crate::connection::{Connection, Kind, server_ms};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::{context, key, output, value};
@@ -42,17 +42,14 @@ pub(crate) async fn run(
     let request_id = request_id()?;
     let (doing, was_sent) = (format!("incr {}", key::show(&key)), AtomicBool::new(false));
     let reply = connection
-        .call(&doing, Kind::Write, |client, budget| {
-            let request = AddRequest {
-                keyspace: settings.keyspace.clone(),
-                key: key.clone(),
-                by: args.by,
-                timeout_ms: server_ms(budget),
-                request_id: request_id.clone(),
-                retry: was_sent.swap(true, Ordering::Relaxed),
-                ttl_ms: args.ttl,
-            };
-            async move { client.kv().add(timed(request, budget)).await }
+        .call(&doing, Kind::Write, |budget| AddRequest {
+            keyspace: settings.keyspace.clone(),
+            key: key.clone(),
+            by: args.by,
+            timeout_ms: server_ms(budget),
+            request_id: request_id.clone(),
+            retry: was_sent.swap(true, Ordering::Relaxed),
+            ttl_ms: args.ttl,
         })
         .await?;
     if !settings.format.is_json() {

@@ -78,7 +78,7 @@ fn print(settings: &Settings, found: &[ScanItem], keys_only: bool) -> Result<(),
         for sibling in &item.siblings {
             let mut row = vec![
                 key::show(&item.key).into(),
-                value::size(sibling.size).into(),
+                proto::format::size(sibling.size).into(),
                 rfc3339(sibling.written_at_ms).into(),
             ];
             if !keys_only {

@@ -4,7 +4,7 @@ use super::get::{Dot, fetch, several, write_context};
 use super::participants::{Quorum, explanation};
 use crate::args::{Causality, OneKey, Put, WriteQuorum};
 use crate::config::Settings;
-use crate::connection::{Connection, Kind, server_ms, timed};
+use crate::connection::{Connection, Kind, server_ms};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::replica::Replica;
@@ -119,24 +119,21 @@ pub(crate) async fn send(
 ) -> Result<WriteReply, Failure> {
     let (doing, was_sent) = (format!("put {}", key::show(write.key)), AtomicBool::new(write.retry));
     connection
-        .call(&doing, Kind::Write, |client, budget| {
-            let request = PutRequest {
-                keyspace: settings.keyspace.clone(),
-                key: write.key.clone(),
-                value: write.value.clone(),
-                context: write.context.clone(),
-                w: quorum.w,
-                strict: strict(quorum),
-                timeout_ms: server_ms(budget),
-                request_id: write.request_id.clone(),
-                explain: write.explain,
-                replace: false,
-                ttl_ms: write.ttl_ms,
-                only_if: write.only_if.into(),
-                retry: was_sent.swap(true, Ordering::Relaxed),
-                adds: None,
-            };
-            async move { client.kv().put(timed(request, budget)).await }
+        .call(&doing, Kind::Write, |budget| PutRequest {
+            keyspace: settings.keyspace.clone(),
+            key: write.key.clone(),
+            value: write.value.clone(),
+            context: write.context.clone(),
+            w: quorum.w,
+            strict: strict(quorum),
+            timeout_ms: server_ms(budget),
+            request_id: write.request_id.clone(),
+            explain: write.explain,
+            replace: false,
+            ttl_ms: write.ttl_ms,
+            only_if: write.only_if.into(),
+            retry: was_sent.swap(true, Ordering::Relaxed),
+            adds: None,
         })
         .await
 }

@@ -1,7 +1,7 @@
 //! Scans a keyspace page by page, in storage order.
 
 use crate::config::Settings;
-use crate::connection::{Connection, Kind, server_ms, timed};
+use crate::connection::{Connection, Kind, server_ms};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::note;
@@ -40,21 +40,18 @@ pub(crate) async fn page(
     cursor: &Bytes,
 ) -> Result<ScanReply, Failure> {
     let page = connection
-        .call("scan", Kind::Read, |client, budget| {
-            let request = ScanRequest {
-                keyspace: settings.keyspace.clone(),
-                cursor: cursor.clone(),
-                limit: wanted.limit,
-                prefix: wanted.prefix.clone(),
-                partition: wanted.partition,
-                timeout_ms: server_ms(budget),
-                require_complete: wanted.require_complete,
-                without_values: wanted.keys_only,
-                from: wanted.from.clone(),
-                to: wanted.to.clone(),
-                reverse: wanted.reverse,
-            };
-            async move { client.kv().scan(timed(request, budget)).await }
+        .call("scan", Kind::Read, |budget| ScanRequest {
+            keyspace: settings.keyspace.clone(),
+            cursor: cursor.clone(),
+            limit: wanted.limit,
+            prefix: wanted.prefix.clone(),
+            partition: wanted.partition,
+            timeout_ms: server_ms(budget),
+            require_complete: wanted.require_complete,
+            without_values: wanted.keys_only,
+            from: wanted.from.clone(),
+            to: wanted.to.clone(),
+            reverse: wanted.reverse,
         })
         .await?;
     match !page.next.is_empty() && page.next == cursor {

@@ -73,7 +73,7 @@ pub(crate) async fn list(
         table.row(vec![
             conflict.key.as_str().into(),
             conflict.values.to_string().into(),
-            value::size(bytes).into(),
+            proto::format::size(bytes).into(),
             conflict.newest_at.as_str().into(),
         ]);
     }

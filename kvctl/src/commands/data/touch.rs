@@ -3,7 +3,7 @@
 use super::put::report;
 use crate::args::Touch;
 use crate::config::Settings;
-use crate::connection::{Connection, Kind, server_ms, timed};
+use crate::connection::{Connection, Kind, server_ms};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::key;
@@ -18,14 +18,11 @@ pub(crate) async fn run(
     let doing = format!("touch {}", key::show(&key));
     let reply = connection
         // Said twice it lives a moment longer.
-        .call(&doing, Kind::Read, |client, budget| {
-            let request = TouchRequest {
-                keyspace: settings.keyspace.clone(),
-                key: key.clone(),
-                ttl_ms: args.ttl,
-                timeout_ms: server_ms(budget),
-            };
-            async move { client.kv().touch(timed(request, budget)).await }
+        .call(&doing, Kind::Read, |budget| TouchRequest {
+            keyspace: settings.keyspace.clone(),
+            key: key.clone(),
+            ttl_ms: args.ttl,
+            timeout_ms: server_ms(budget),
         })
         .await?;
     report(settings, "kvctl.touch/v1", &key, reply)?;

@@ -2,7 +2,7 @@
 
 use super::jobs::{at, error};
 use crate::config::Settings;
-use crate::connection::{Connection, Kind, timed};
+use crate::connection::{Connection, Kind};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::{Cell, Table, Tone};
@@ -65,12 +65,8 @@ async fn ask(
     let doing =
         if reload { "having certificates read again" } else { "asking for the certificates" };
     let node = node.unwrap_or_default();
-    let mut reply = connection
-        .call(doing, Kind::Read, |client, budget| {
-            let request = timed(CertsRequest { reload, node: node.clone() }, budget);
-            async move { client.admin().certs(request).await }
-        })
-        .await?;
+    let mut reply =
+        connection.call(doing, Kind::Read, |_| CertsRequest { reload, node: node.clone() }).await?;
     natural::sort_by_name(&mut reply.nodes, |view| &view.node);
     Ok(reply)
 }

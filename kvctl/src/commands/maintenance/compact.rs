@@ -1,15 +1,11 @@
 //! `compact start|status`: rewrites data files to reclaim free space.
 
 use super::jobs::{Job, Wanted, at, error};
-use crate::connection::timed;
 use crate::output::table::{Cell, Table, Tone};
-use crate::value::size;
-use proto::client::Client;
-use proto::v1::{CompactRequest, CompactView};
+use proto::format::size;
+use proto::v1::{CompactReply, CompactRequest, CompactView};
 use schemars::JsonSchema;
 use serde::Serialize;
-use std::time::Duration;
-use tonic::{Response, Status};
 
 /// One node's compaction, as scripts read it.
 #[derive(Debug, JsonSchema, Serialize)]
@@ -28,6 +24,7 @@ pub(crate) struct CompactJson {
 
 impl Job for CompactView {
     type Json = CompactJson;
+    type Request = CompactRequest;
 
     fn names(wanted: Wanted) -> (&'static str, &'static str) {
         match wanted {
@@ -36,15 +33,12 @@ impl Job for CompactView {
         }
     }
 
-    async fn ask(
-        client: Client,
-        wanted: Wanted,
-        node: String,
-        budget: Duration,
-    ) -> Result<Response<Vec<Self>>, Status> {
-        let request = CompactRequest { start: wanted == Wanted::Start, node };
-        let reply = client.admin().compact(timed(request, budget)).await?;
-        Ok(reply.map(|reply| reply.nodes))
+    fn request(wanted: Wanted, node: String) -> Self::Request {
+        CompactRequest { start: wanted == Wanted::Start, node }
+    }
+
+    fn nodes(reply: CompactReply) -> Vec<Self> {
+        reply.nodes
     }
 
     fn node(&self) -> &str {

@@ -1,14 +1,10 @@
 //! `gc run|status`: tombstone collection.
 
 use super::jobs::{Job, Wanted, age, at, error};
-use crate::connection::timed;
 use crate::output::table::{Cell, Table, Tone};
-use proto::client::Client;
-use proto::v1::{GcRequest, GcView};
+use proto::v1::{GcReply, GcRequest, GcView};
 use schemars::JsonSchema;
 use serde::Serialize;
-use std::time::Duration;
-use tonic::{Response, Status};
 
 /// One node's tombstones, as scripts read it.
 #[derive(Debug, JsonSchema, Serialize)]
@@ -26,6 +22,7 @@ pub(crate) struct GcJson {
 
 impl Job for GcView {
     type Json = GcJson;
+    type Request = GcRequest;
 
     fn names(wanted: Wanted) -> (&'static str, &'static str) {
         match wanted {
@@ -34,15 +31,12 @@ impl Job for GcView {
         }
     }
 
-    async fn ask(
-        client: Client,
-        wanted: Wanted,
-        node: String,
-        budget: Duration,
-    ) -> Result<Response<Vec<Self>>, Status> {
-        let request = GcRequest { run: wanted == Wanted::Start, node };
-        let reply = client.admin().gc(timed(request, budget)).await?;
-        Ok(reply.map(|reply| reply.nodes))
+    fn request(wanted: Wanted, node: String) -> Self::Request {
+        GcRequest { run: wanted == Wanted::Start, node }
+    }
+
+    fn nodes(reply: GcReply) -> Vec<Self> {
+        reply.nodes
     }
 
     fn node(&self) -> &str {

@@ -3,13 +3,14 @@
 use crate::advice;
 use crate::config::Settings;
 use crate::confirm::{assent, if_protected};
-use crate::connection::{Connection, Kind, timed};
+use crate::connection::{Connection, Kind};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::{Cell, Table, Tone};
 use crate::output::{Answer, Envelope};
-use crate::time::{for_people, now_ms, rfc3339};
-use crate::value::size;
+use crate::time::{now_ms, rfc3339};
+use proto::duration;
+use proto::format::size;
 use proto::natural;
 use proto::v1::{HintAction, HintView, HintsReply, HintsRequest, NodeHints};
 use schemars::JsonSchema;
@@ -56,10 +57,9 @@ pub(crate) async fn run(
     let node = which.node.unwrap_or_default();
     let target = which.target.unwrap_or_default();
     let mut reply: HintsReply = connection
-        .call("asking for hints", Kind::Read, |client, budget| {
+        .call("asking for hints", Kind::Read, |_| {
             let (node, target) = (node.clone(), target.clone());
-            let request = timed(HintsRequest { action: action.into(), node, target }, budget);
-            async move { client.admin().hints(request).await }
+            HintsRequest { action: action.into(), node, target }
         })
         .await?;
     natural::sort_by_name(&mut reply.nodes, |node| &node.node);
@@ -127,7 +127,7 @@ fn rows(node: &NodeHints) -> Vec<Vec<Cell>> {
     }
     let row = |hint: &HintView| {
         let age = Duration::from_millis(now_ms().saturating_sub(hint.since_ms));
-        let since = if hint.since_ms > 0 { for_people(age) } else { "-".into() };
+        let since = if hint.since_ms > 0 { duration::format(age) } else { "-".into() };
         vec![
             node.node.as_str().into(),
             hint.target.as_str().into(),

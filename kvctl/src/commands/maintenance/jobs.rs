@@ -7,13 +7,12 @@ use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::Table;
 use crate::output::{Answer, Envelope};
-use crate::time::{for_people, now_ms, rfc3339};
-use proto::client::Client;
+use crate::time::{now_ms, rfc3339};
+use proto::duration;
 use proto::natural;
+use proto::rpc::Rpc;
 use serde::Serialize;
-use std::future::Future;
 use std::time::Duration;
-use tonic::{Response, Status};
 
 /// What is wanted of a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,16 +26,17 @@ pub(crate) trait Job: Sized {
     /// The same as scripts read it.
     type Json: Serialize;
 
+    /// The request that starts the job or reads its status.
+    type Request: Rpc;
+
     /// The schema of an answer, and what is being done, for the message of a failure.
     fn names(wanted: Wanted) -> (&'static str, &'static str);
 
-    /// Asks every node, or the one that is named.
-    fn ask(
-        client: Client,
-        wanted: Wanted,
-        node: String,
-        budget: Duration,
-    ) -> impl Future<Output = Result<Response<Vec<Self>>, Status>> + Send;
+    /// Builds the request for `node`, or for all nodes if the name is empty.
+    fn request(wanted: Wanted, node: String) -> Self::Request;
+
+    /// Extracts each node's status from the reply.
+    fn nodes(reply: <Self::Request as Rpc>::Reply) -> Vec<Self>;
 
     fn node(&self) -> &str;
 
@@ -61,8 +61,8 @@ pub(crate) async fn run<J: Job>(
     let (schema, doing) = J::names(wanted);
     let node = node.unwrap_or_default();
     // Started twice it is started once, so that it may be said again.
-    let ask = |client, budget| J::ask(client, wanted, node.clone(), budget);
-    let mut nodes = connection.call(doing, Kind::Read, ask).await?;
+    let request = |_| J::request(wanted, node.clone());
+    let mut nodes = J::nodes(connection.call(doing, Kind::Read, request).await?);
     natural::sort_by_name(&mut nodes, J::node);
     let data: Vec<J::Json> = nodes.iter().map(J::json).collect();
     let answer = Answer {
@@ -88,7 +88,7 @@ pub(crate) fn at(unix_ms: u64) -> Option<String> {
 pub(crate) fn age(unix_ms: u64, now_ms: u64) -> String {
     match unix_ms {
         0 => "?".into(),
-        at => format!("{} ago", for_people(Duration::from_millis(now_ms.saturating_sub(at)))),
+        at => format!("{} ago", duration::format(Duration::from_millis(now_ms.saturating_sub(at)))),
     }
 }
 

@@ -1,15 +1,11 @@
 //! `repair start|status`: anti-entropy rounds.
 
 use super::jobs::{Job, Wanted, age, at, error};
-use crate::connection::timed;
 use crate::output::table::{Cell, Table, Tone};
-use proto::client::Client;
 use proto::natural;
-use proto::v1::{PairView, RepairRequest, RepairView};
+use proto::v1::{PairView, RepairReply, RepairRequest, RepairView};
 use schemars::JsonSchema;
 use serde::Serialize;
-use std::time::Duration;
-use tonic::{Response, Status};
 
 /// One node and those it compares with, as scripts read it.
 #[derive(Debug, JsonSchema, Serialize)]
@@ -35,6 +31,7 @@ struct PairJson {
 
 impl Job for RepairView {
     type Json = RepairJson;
+    type Request = RepairRequest;
 
     fn names(wanted: Wanted) -> (&'static str, &'static str) {
         match wanted {
@@ -43,18 +40,15 @@ impl Job for RepairView {
         }
     }
 
-    async fn ask(
-        client: Client,
-        wanted: Wanted,
-        node: String,
-        budget: Duration,
-    ) -> Result<Response<Vec<Self>>, Status> {
-        let request = RepairRequest { start: wanted == Wanted::Start, node };
-        let mut reply = client.admin().repair(timed(request, budget)).await?;
-        for view in &mut reply.get_mut().nodes {
+    fn request(wanted: Wanted, node: String) -> Self::Request {
+        RepairRequest { start: wanted == Wanted::Start, node }
+    }
+
+    fn nodes(mut reply: RepairReply) -> Vec<Self> {
+        for view in &mut reply.nodes {
             natural::sort_by_name(&mut view.pairs, |pair| &pair.peer);
         }
-        Ok(reply.map(|reply| reply.nodes))
+        reply.nodes
     }
 
     fn node(&self) -> &str {

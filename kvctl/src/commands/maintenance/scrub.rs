@@ -1,15 +1,11 @@
 //! `scrub start|status`: verifies the checksum of every record.
 
 use super::jobs::{Job, Wanted, at, error};
-use crate::connection::timed;
 use crate::output::table::{Cell, Table, Tone};
-use crate::value::size;
-use proto::client::Client;
-use proto::v1::{ScrubRequest, ScrubView};
+use proto::format::size;
+use proto::v1::{ScrubReply, ScrubRequest, ScrubView};
 use schemars::JsonSchema;
 use serde::Serialize;
-use std::time::Duration;
-use tonic::{Response, Status};
 
 /// One node's scrub, as scripts read it.
 #[derive(Debug, JsonSchema, Serialize)]
@@ -30,6 +26,7 @@ pub(crate) struct ScrubJson {
 
 impl Job for ScrubView {
     type Json = ScrubJson;
+    type Request = ScrubRequest;
 
     fn names(wanted: Wanted) -> (&'static str, &'static str) {
         match wanted {
@@ -38,15 +35,12 @@ impl Job for ScrubView {
         }
     }
 
-    async fn ask(
-        client: Client,
-        wanted: Wanted,
-        node: String,
-        budget: Duration,
-    ) -> Result<Response<Vec<Self>>, Status> {
-        let request = ScrubRequest { start: wanted == Wanted::Start, node };
-        let reply = client.admin().scrub(timed(request, budget)).await?;
-        Ok(reply.map(|reply| reply.nodes))
+    fn request(wanted: Wanted, node: String) -> Self::Request {
+        ScrubRequest { start: wanted == Wanted::Start, node }
+    }
+
+    fn nodes(reply: ScrubReply) -> Vec<Self> {
+        reply.nodes
     }
 
     fn node(&self) -> &str {

@@ -5,7 +5,7 @@ use crate::commands::cluster::nodes::{Node, table};
 use crate::commands::cluster::status::cluster_line;
 use crate::config::Settings;
 use crate::confirm::{Question, confirm};
-use crate::connection::{Connection, Kind, sort_names, timed};
+use crate::connection::{Connection, Kind, sort_names};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::keyspace::of_policy;
@@ -22,10 +22,7 @@ pub(crate) async fn run(settings: &Settings, args: Init) -> Result<Exit, Failure
         settings.endpoints = request.members.iter().map(|m| m.address.clone()).collect();
     }
     let mut view = Connection::unacquainted(&settings)
-        .call("cluster init", Kind::Once, |client, budget| {
-            let request = timed(request.clone(), budget);
-            async move { client.admin().init_cluster(request).await }
-        })
+        .call("cluster init", Kind::Once, |_| request.clone())
         .await?;
     sort_names(&mut view);
     let nodes: Vec<Node> =

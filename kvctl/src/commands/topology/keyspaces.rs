@@ -4,7 +4,7 @@ use super::propose;
 use crate::args::{Policy, Propose};
 use crate::config::Settings;
 use crate::confirm::if_protected;
-use crate::connection::{Connection, Kind, timed};
+use crate::connection::{Connection, Kind};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::keyspace::{
@@ -12,8 +12,8 @@ use crate::keyspace::{
 };
 use crate::output::table::{Cell, Table, Tone};
 use crate::output::{Answer, Envelope};
-use crate::time::for_people;
-use crate::value::size;
+use proto::duration;
+use proto::format::size;
 use proto::v1::change::Change as Wanted;
 use proto::v1::{Conflicts, CreateKeyspaceRequest, Keyspace, KeyspaceView, Mode};
 use std::time::Duration;
@@ -92,10 +92,9 @@ pub(crate) async fn make(
     let name = &keyspace.name;
     let doing = format!("creating keyspace {name}");
     let made = connection
-        .call(&doing, Kind::Once, |client, budget| {
+        .call(&doing, Kind::Once, |_| {
             let keyspace = Some(keyspace.clone());
-            let request = timed(CreateKeyspaceRequest { keyspace }, budget);
-            async move { client.admin().create_keyspace(request).await }
+            CreateKeyspaceRequest { keyspace }
         })
         .await?;
     let keeps_siblings =
@@ -140,7 +139,7 @@ fn policy_cells(keyspace: &Keyspace) -> Vec<Cell> {
 
 /// What comes of its values: the last columns, as they came last.
 fn terms_cells(keyspace: &Keyspace) -> [Cell; 3] {
-    let time = |ttl_ms| for_people(Duration::from_millis(ttl_ms));
+    let time = |ttl_ms| duration::format(Duration::from_millis(ttl_ms));
     let ttl = match (keyspace.ttl_ms, keyspace.ttl_max_ms) {
         (0, 0) => "-".into(),
         (ttl_ms, 0) => time(ttl_ms).into(),

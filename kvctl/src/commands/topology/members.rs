@@ -2,20 +2,21 @@
 
 use super::init::members;
 use super::propose;
-use crate::args::units::counted;
 use crate::args::{
     Add, Apply, Attributes, Drain, Rebalance, Remove, Replace, Set, WaitFor, WaitNode,
 };
 use crate::commands::cluster::{fresh_view, lag, nodes, safety};
 use crate::config::Settings;
 use crate::confirm::{Question, confirm};
-use crate::connection::{Connection, Kind, timed};
+use crate::connection::{Connection, Kind};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::Table;
 use crate::output::{Answer, Envelope, note};
 use crate::poller::Poller;
-use crate::time::{for_people, now_ms, time_of_day};
+use crate::time::{now_ms, time_of_day};
+use proto::duration;
+use proto::format::counted;
 use proto::profile::with_port;
 use proto::shell::quoted;
 use proto::v1::change::Change as Wanted;
@@ -190,9 +191,9 @@ async fn ask(connection: &Connection, node: &str, on: bool) -> Result<DrainReply
     let doing = if on { "draining" } else { "undraining" };
     // Draining twice is draining once, so it may be said again.
     connection
-        .call(&format!("{doing} {node}"), Kind::Read, |client, budget| {
-            let request = timed(DrainRequest { node: node.to_owned(), on }, budget);
-            async move { client.admin().drain(request).await }
+        .call(&format!("{doing} {node}"), Kind::Read, |_| DrainRequest {
+            node: node.to_owned(),
+            on,
         })
         .await
 }
@@ -240,7 +241,7 @@ pub(crate) async fn wait(
             note(settings, &format!("{} {} {missing}", time_of_day(now_ms()), args.node));
         }
         if !poller.pause().await {
-            let limit = for_people(settings.wait_timeout.unwrap_or_default());
+            let limit = duration::format(settings.wait_timeout.unwrap_or_default());
             let what = format!("{} is not {} after {limit}", args.node, target_name(args.target));
             return Err(Failure::new(Exit::TimedOut, "WAIT_TIMED_OUT", what)
                 .why(missing)
@@ -294,7 +295,7 @@ fn not_in_sync(view: &ClusterView, node: &NodeView) -> Option<String> {
     match &node.lag {
         Some(lag) if lag.since_ms > 0 => {
             let age = view.observed_at_ms.saturating_sub(lag.since_ms);
-            Some(format!("lags {}", for_people(Duration::from_millis(age))))
+            Some(format!("lags {}", duration::format(Duration::from_millis(age))))
         }
         Some(lag) if lag::is_known(lag) => None,
         _ => Some("may lack writes".to_owned()),
@@ -337,7 +338,7 @@ fn print_waited(
     };
     let mut table = Table::new(&["NODE", "IS", "WAITED"]);
     let state = target_name(args.target);
-    table.row(vec![args.node.as_str().into(), state.into(), for_people(waited).into()]);
+    table.row(vec![args.node.as_str().into(), state.into(), duration::format(waited).into()]);
     let names = vec![args.node.clone()];
     let waited_ms = waited.as_millis() as u64;
     let data = Waited { node: args.node, target, waited_ms };

@@ -1,14 +1,14 @@
 //! Prints one operation with its transfers, or a table of operations.
 
 use crate::args::format::Format;
-use crate::args::units::of_bytes;
 use crate::commands::cluster::op_view::{self, OpJson};
 use crate::config::Settings;
 use crate::error::Failure;
 use crate::output::table::{Cell, Table, Tone};
 use crate::output::{self, Answer, Envelope};
-use crate::time::{for_people, now_ms};
-use crate::value::size;
+use crate::time::now_ms;
+use proto::duration;
+use proto::format::{size, size_progress};
 use proto::op::{is_over, stuck_count};
 use proto::v1::{ClusterView, Op, OpState};
 use std::time::Duration;
@@ -56,7 +56,7 @@ pub(crate) fn table(settings: &Settings, ops: &[Op]) -> Table {
     let now = now_ms();
     for op in ops {
         let over = is_over(op);
-        let for_ms = |ms: u64| for_people(Duration::from_millis(ms));
+        let for_ms = |ms: u64| duration::format(Duration::from_millis(ms));
         let eta = if op.eta_ms > 0 { for_ms(op.eta_ms) } else { "-".to_owned() };
         let rate = if over { "-".to_owned() } else { format!("{}/s", size(op.bytes_per_second)) };
         table.row(vec![
@@ -68,7 +68,7 @@ pub(crate) fn table(settings: &Settings, ops: &[Op]) -> Table {
                 _ => format!("{}%", op_view::progress_percent(op)).into(),
             },
             format!("{}/{}", op.copies_done, op.copies_total).into(),
-            of_bytes(op.bytes_done, op.bytes_total).into(),
+            size_progress(op.bytes_done, op.bytes_total).into(),
             rate.into(),
             eta.into(),
             stuck_cell(op),

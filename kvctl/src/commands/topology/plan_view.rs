@@ -1,25 +1,18 @@
 //! Prints plans and the differences between two plans.
 
 use crate::args::format::Format;
-use crate::args::units::counted;
-use crate::commands::cluster::nodes::percent;
 use crate::config::{Settings, Stream};
 use crate::error::Failure;
 use crate::output::table::{Cell, Table, Tone};
 use crate::output::{self, Envelope, print_json};
 use crate::plan_file::{Node, Plan, SCHEMA};
 use crate::printable::printable;
-use crate::time::for_people;
-use crate::value::size;
-use proto::v1::ClusterView;
-use std::collections::BTreeSet;
-use std::time::Duration;
+use proto::format::percent;
+use proto::plan::{becomes, facts, losses, moves, node_row, nodes_by_change};
+use proto::v1::{self, ClusterView, PlanNode};
 
 /// Nodes in the plain table; those that change most come first.
 const NODES_SHOWN: usize = 12;
-
-/// The check that a plan which loses data does not pass.
-const DATA_LOSS: &str = "data-loss";
 
 /// A plan in its envelope.
 pub(crate) fn envelope<'a>(view: &ClusterView, plan: &'a Plan) -> Envelope<&'a Plan> {
@@ -36,7 +29,11 @@ pub(crate) fn print(
     let plan = envelope.data;
     match settings.format {
         Format::Json | Format::Jsonl => print_json(settings, envelope),
-        Format::Tsv => output::write(table(settings, &plan.nodes).tsv().as_bytes()),
+        Format::Tsv => {
+            let summary = plan.summary();
+            let nodes: Vec<&PlanNode> = summary.nodes.iter().collect();
+            output::write(table(settings, &nodes).tsv().as_bytes())
+        }
         Format::Name if plan.digest.is_empty() => Ok(()), // of no changes
         Format::Name => output::write(format!("{}\n", plan.short_name()).as_bytes()),
         Format::Table | Format::Wide | Format::Raw | Format::Svg => {
@@ -58,7 +55,8 @@ pub(crate) fn text(settings: &Settings, plan: &Plan, cluster: &str, stream: Stre
     for line in &plan.lines {
         text += &format!("  {}\n", printable(line));
     }
-    for (name, said) in facts(settings, plan) {
+    let summary = plan.summary();
+    for (name, said) in facts(&summary, settings.ascii) {
         text += &format!("  {name:<7}  {said}\n");
     }
     let marked = |text: &str, tone: Tone| {
@@ -69,10 +67,10 @@ pub(crate) fn text(settings: &Settings, plan: &Plan, cluster: &str, stream: Stre
     for warned in &plan.warnings {
         text += &format!("  {}\n", marked(&format!("{warning} {warned}"), Tone::Warning));
     }
-    for loss in losses(plan) {
+    for loss in losses(&summary) {
         text += &format!("  {}\n", marked(&format!("{alarm} {loss}"), Tone::Alarm));
     }
-    text + &nodes(settings, plan, stream)
+    text + &nodes(settings, &summary, stream)
 }
 
 /// What applying another plan in place of one would do otherwise.
@@ -86,10 +84,11 @@ pub(crate) fn differences(was: &Plan, now: &Plan) -> Vec<String> {
     differ("ring", was.base.ring.clone(), now.base.ring.clone());
     let partitions = |plan: &Plan| (1_u64 << plan.partition_bits_after.min(63)).to_string();
     differ("partitions", partitions(was), partitions(now));
-    differ("moves", moves(was), moves(now));
+    let (old, new) = (was.summary(), now.summary());
+    differ("moves", moves(&old), moves(&new));
     let words = |list: &[String]| if list.is_empty() { "none".into() } else { list.join("; ") };
     differ("changes", words(&was.lines), words(&now.lines));
-    differ("lost", words(&losses(was)), words(&losses(now)));
+    differ("lost", words(&losses(&old)), words(&losses(&new)));
     differ(
         "live copies at least",
         was.min_live_copies.to_string(),
@@ -107,100 +106,12 @@ pub(crate) fn differences(was: &Plan, now: &Plan) -> Vec<String> {
     lines
 }
 
-/// What a plan does, a name and words for each line.
-fn facts(settings: &Settings, plan: &Plan) -> Vec<(&'static str, String)> {
-    let mut facts = vec![("moves", moves(plan)), ("safety", safety(plan))];
-    if plan.partition_bits_before != plan.partition_bits_after {
-        let bits = [plan.partition_bits_before, plan.partition_bits_after];
-        let [before, after] = bits.map(|bits| (1_u64 << bits.min(63)).to_string());
-        facts.push((
-            "ring",
-            format!("{} partitions; no data moves for it", becomes(settings, &before, &after)),
-        ));
-    }
-    if plan.transitions > 0 {
-        let count = counted(plan.transitions, "partition");
-        facts.push(("quorum", format!("{count} change replicas or quorum, one at a time")));
-    }
-    if plan.duration_s > 0 {
-        let time = for_people(Duration::from_secs(plan.duration_s));
-        let rate = match plan.bytes_moved {
-            0 => String::new(),
-            _ => format!(" at {}/s", size(plan.bytes_per_second)),
-        };
-        facts.push(("time", format!("about {time}{rate}")));
-    }
-    if plan.fullest_ratio_next > 0.0 {
-        let (spread, next) = (plan.spread, plan.spread + 1);
-        let (now, then) = (plan.fullest_ratio, plan.fullest_ratio_next);
-        let words = format!(
-            "{spread} zones, the fullest node at {now:.2} of its weight; {next} zones: {then:.2}"
-        );
-        facts.push(("spread", words));
-    }
-    facts
-}
-
-fn moves(plan: &Plan) -> String {
-    match plan.copies_moved {
-        0 => "nothing".to_owned(),
-        moved => format!("{moved} of {} copies, {}", plan.copies_total, size(plan.bytes_moved)),
-    }
-}
-
-fn safety(plan: &Plan) -> String {
-    let (least, now) = (plan.min_live_copies, plan.min_live_copies_now);
-    let loses = !plan.losses.is_empty() || plan.forces.iter().any(|force| force == DATA_LOSS);
-    let live = match () {
-        () if loses => "data would be LOST, see below".to_owned(),
-        () if least < now => format!("live copies drop from {now} to {least} somewhere"),
-        () => "live copies never drop".to_owned(),
-    };
-    // As many as copies can be in, and are to be.
-    let zones = |zone: fn(&Node) -> &String| {
-        let zones: BTreeSet<&String> = plan.nodes.iter().map(zone).collect();
-        zones.into_iter().filter(|zone| !zone.is_empty()).take(plan.spread as usize).count()
-    };
-    let (before, after) = (zones(|node| &node.zone), zones(|node| &node.zone_after));
-    let zones = match (plan.zones_distinct, plan.spread) {
-        (false, _) => "; copies span FEWER ZONES than they should".to_owned(),
-        (true, _) if after < before => {
-            format!("; copies in {} instead of {before}", counted(after as u64, "zone"))
-        }
-        (true, 0 | 1) => String::new(),
-        (true, _) => "; zones stay distinct".to_owned(),
-    };
-    let disk = match plan.disk_peak_ratio {
-        peak if peak > 0.0 => format!("; peak disk {:.0}%", peak * 100.0),
-        _ => String::new(),
-    };
-    live + &zones + &disk
-}
-
-fn losses(plan: &Plan) -> Vec<String> {
-    let line = |loss: &crate::plan_file::Loss| {
-        let (node, keyspace) = (&loss.node, &loss.keyspace);
-        let mut parts = Vec::new();
-        if loss.partitions > 0 {
-            let count = counted(u64::from(loss.partitions), "partition");
-            parts.push(format!("{count} of which no live copy is left"));
-        }
-        if loss.thin > 0 {
-            let count = counted(u64::from(loss.thin), "partition");
-            parts.push(format!("{count} of which it alone may have the latest writes"));
-        }
-        format!("lost with {node} in {keyspace}: {}", parts.join(", "))
-    };
-    plan.losses.iter().map(line).collect()
-}
-
-fn nodes(settings: &Settings, plan: &Plan, stream: Stream) -> String {
+fn nodes(settings: &Settings, plan: &v1::Plan, stream: Stream) -> String {
     let wide = settings.format == Format::Wide;
-    let mut nodes = plan.nodes.clone();
-    if !wide {
-        nodes.sort_by_key(|node| std::cmp::Reverse(node.copies.abs_diff(node.copies_after)));
-        nodes.truncate(NODES_SHOWN);
-    }
+    let nodes: Vec<&PlanNode> = match wide {
+        true => plan.nodes.iter().collect(),
+        false => nodes_by_change(plan).into_iter().take(NODES_SHOWN).collect(),
+    };
     let more = match plan.nodes.len() - nodes.len() {
         0 => String::new(),
         more => format!("({more} more with -o wide)\n"),
@@ -211,7 +122,7 @@ fn nodes(settings: &Settings, plan: &Plan, stream: Stream) -> String {
     table(settings, &nodes).shown(wide, stream) + &more
 }
 
-fn table(settings: &Settings, nodes: &[Node]) -> Table {
+fn table(settings: &Settings, nodes: &[&PlanNode]) -> Table {
     let mut table = Table::new(&[
         "NODE",
         "SHARE",
@@ -224,22 +135,16 @@ fn table(settings: &Settings, nodes: &[Node]) -> Table {
         "+COPIES IN",
         "+ADDRESS",
     ]);
-    let share = |ratio: f64| if ratio == 0.0 { "0".to_owned() } else { percent(ratio) };
     for node in nodes {
-        let disk = node.disk_ratio_after.map(|ratio| format!("{:.0}%", ratio * 100.0));
-        let two = |before: String, after: String| Cell::from(becomes(settings, &before, &after));
-        table.row(vec![
-            node.name.as_str().into(),
-            two(share(node.share_ratio), share(node.share_ratio_after)),
-            two(node.copies.to_string(), node.copies_after.to_string()),
-            size(node.bytes_after).into(),
-            disk.unwrap_or_else(|| "?".to_owned()).into(),
-            two(node.zone.clone(), node.zone_after.clone()),
-            two(node.weight.to_string(), node.weight_after.to_string()),
-            percent(node.fair_ratio_after).into(),
-            node.copies_in.to_string().into(),
-            node.address.as_str().into(),
+        let mut cells = node_row(node, settings.ascii).to_vec();
+        cells.extend([
+            becomes(&node.zone, &node.zone_after, settings.ascii),
+            becomes(&node.weight.to_string(), &node.weight_after.to_string(), settings.ascii),
+            percent(node.fair_ratio_after),
+            node.copies_in.to_string(),
+            node.address.clone(),
         ]);
+        table.row(cells.into_iter().map(Cell::from).collect());
     }
     table
 }
@@ -248,20 +153,15 @@ fn held_after(node: &Node) -> String {
     format!("{} of all, {} copies", percent(node.share_ratio_after), node.copies_after)
 }
 
-/// `36 → 26`; only one of them if they are the same, or the first is nothing.
-fn becomes(settings: &Settings, before: &str, after: &str) -> String {
-    let arrow = if settings.ascii { "->" } else { "→" };
-    match (before, after) {
-        (before, after) if before == after || before.is_empty() => after.to_owned(),
-        (before, after) => format!("{before} {arrow} {after}"),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::args::Global;
     use crate::plan_file::tests::sample;
+
+    fn safety(plan: &Plan) -> String {
+        proto::plan::safety(&plan.summary())
+    }
 
     fn settings(ascii: bool) -> Settings {
         let flags = Global { ascii, ..Global::default() };

@@ -8,13 +8,13 @@ use crate::commands::cluster::op_calls;
 use crate::commands::cluster::op_view::MADE_UP;
 use crate::config::Settings;
 use crate::confirm::{Question, confirm, or_refuse};
-use crate::connection::{Connection, Kind, timed};
+use crate::connection::{Connection, Kind};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::note;
 use crate::plan_file::{Kept, Plan};
-use crate::value::hex;
 use proto::env::filled;
+use proto::format::hex;
 use proto::shell::quoted;
 use proto::v1::change::Change as Wanted;
 use proto::v1::{self, ApplyPlanRequest, ClusterView, MakePlanRequest, Op, OpState, OpsAction};
@@ -83,12 +83,7 @@ pub(crate) async fn make(
     changes: Vec<v1::Change>,
 ) -> Result<Plan, Failure> {
     let request = MakePlanRequest { changes };
-    let plan = connection
-        .call("making a plan", Kind::Read, |client, budget| {
-            let request = timed(request.clone(), budget);
-            async move { client.admin().make_plan(request).await }
-        })
-        .await?;
+    let plan = connection.call("making a plan", Kind::Read, |_| request.clone()).await?;
     Plan::of_wire(&plan)
 }
 
@@ -175,12 +170,7 @@ async fn send(connection: &Connection, plan: &Plan, apply: &Apply) -> Result<Op,
         by: who(),
         force: apply.force.clone(),
     };
-    let applied = connection
-        .call("applying the plan", Kind::Write, |client, budget| {
-            let request = timed(request.clone(), budget);
-            async move { client.admin().apply_plan(request).await }
-        })
-        .await;
+    let applied = connection.call("applying the plan", Kind::Write, |_| request.clone()).await;
     match applied {
         Ok(op) => Ok(op),
         // First: a plan that one node took and did not say so is stale on the next.

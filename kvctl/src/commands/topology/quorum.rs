@@ -13,6 +13,7 @@ use crate::keyspace::mode_name;
 use crate::output::table::{Cell, Table, Tone};
 use crate::output::{self, Answer, Envelope};
 use crate::printable::printable;
+use proto::format::counted;
 use proto::v1::change::Change as Wanted;
 use proto::v1::{Mode, QuorumMeaning, SetKeyspace};
 use schemars::JsonSchema;
@@ -120,7 +121,7 @@ fn compared(
 ) -> String {
     let arrow = if settings.ascii { "->" } else { "→" };
     let share = |failing: u32| format!("{failing}/{partitions}");
-    let nodes = |count: u32| format!("{count} node{} down", if count == 1 { "" } else { "s" });
+    let nodes = |count: u32| format!("{} down", counted(count.into(), "node"));
     let reads = match (reads(now), reads(then)) {
         (was, is) if was == is => format!("reads {is}"),
         (was, is) => format!("reads {was} {arrow} {is}"),

@@ -8,11 +8,12 @@ use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::note;
-use crate::output::progress::Pace;
+use crate::output::progress::LineThrottle;
 use crate::poller::Poller;
 use crate::printable::printable;
-use crate::time::{for_people, now_ms, time_of_day};
+use crate::time::{now_ms, time_of_day};
 use indicatif::{ProgressBar, ProgressStyle};
+use proto::duration;
 use proto::op::{is_over, stuck_count};
 use proto::v1::{Op, OpState};
 use std::io::{self, IsTerminal, Write};
@@ -103,7 +104,7 @@ impl Stall {
 /// How the wait is shown.
 enum Shown {
     Bar(ProgressBar),
-    Lines(Pace),
+    Lines(LineThrottle),
     Nothing,
 }
 
@@ -122,7 +123,7 @@ impl Shown {
         if op.state() == OpState::Paused {
             note(settings, &op_view::paused(op));
         }
-        Self::Lines(Pace::new())
+        Self::Lines(LineThrottle::new())
     }
 
     fn show(&mut self, settings: &Settings, op: &Op) {
@@ -196,12 +197,12 @@ fn below(settings: &Settings, op: &Op) -> String {
 
 fn timed_out(settings: &Settings, op: &Op) -> Failure {
     let limit = settings.wait_timeout.unwrap_or_default();
-    let what = format!("{} is not done after {}", op.id, for_people(limit));
+    let what = format!("{} is not done after {}", op.id, duration::format(limit));
     detached(Failure::new(Exit::TimedOut, "WAIT_TIMED_OUT", what).why(op_view::line(op)), op)
 }
 
 fn stalled(settings: &Settings, op: &Op, limit: Duration) -> Failure {
-    let what = format!("{} has made no progress for {}", op.id, for_people(limit));
+    let what = format!("{} has made no progress for {}", op.id, duration::format(limit));
     let stuck: Vec<StuckJson> = op.stuck.iter().map(StuckJson::of).collect();
     let obstacles = op_view::obstacles(settings, op, now_ms());
     let failure = Failure::new(Exit::TimedOut, "WAIT_STALLED", what)

@@ -9,8 +9,8 @@ use crate::view::text::{below, fade, put, shorten, width};
 use crate::view::theme::{Theme, sign};
 use crate::view::widgets::cells::state;
 use crate::view::widgets::{header, health_summary, request_rates, ring_health};
-use ratatui::layout::Rect;
-use ratatui::style::Style;
+use ratatui_core::layout::Rect;
+use ratatui_core::style::Style;
 
 /// Header, verdict, rates, and the nodes that have a problem.
 pub(crate) fn brief(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {

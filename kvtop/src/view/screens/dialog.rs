@@ -10,8 +10,8 @@ use crate::view::theme::{Theme, sign};
 use crate::view::widgets::chrome::Said;
 use crate::view::widgets::frame::{self, Band};
 use crate::view::widgets::plan;
-use ratatui::layout::Rect;
-use ratatui::style::Style;
+use ratatui_core::layout::Rect;
+use ratatui_core::style::Style;
 
 /// Columns at most: longer lines are hard to read.
 const COLUMNS_MAX: u16 = 96;

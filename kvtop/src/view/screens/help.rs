@@ -8,8 +8,8 @@ use crate::view::number::percent;
 use crate::view::text::{put, shorten};
 use crate::view::theme::{Theme, sign};
 use crate::view::widgets::frame;
-use ratatui::layout::Rect;
-use ratatui::style::Style;
+use ratatui_core::layout::Rect;
+use ratatui_core::style::Style;
 
 /// Draws the help over everything, from line `from` on when it is longer than the screen.
 pub(crate) fn render(app: &App, from: u16, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {

@@ -9,7 +9,7 @@ use crate::view::widgets::cells::state;
 use crate::view::widgets::chrome::Said;
 use crate::view::widgets::table::{At, Column, List};
 use proto::v1::{Membership, MoveNode, NodeState};
-use ratatui::layout::Rect;
+use ratatui_core::layout::Rect;
 use std::collections::BTreeMap;
 
 /// Longer names would leave no room for the rest.
@@ -147,7 +147,7 @@ pub(crate) fn partitions(
             }
         })
         .collect();
-    rows.sort_by_key(|held| (held.live, held.partition));
+    proto::sort::by_key(&mut rows, |held| (held.live, held.partition));
     List { rows: &rows, from: 0, chosen: None, what: "partitions", columns: &PARTITIONS }
         .draw(at, theme, area, buf);
 }

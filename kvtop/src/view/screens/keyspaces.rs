@@ -10,7 +10,7 @@ use crate::view::widgets::chrome::{self, Room, Said, boxes, lines, outdated, top
 use crate::view::widgets::frame::Band;
 use crate::view::widgets::table::{At, Column, List};
 use proto::v1::{KeyspaceView, QuorumMeaning};
-use ratatui::layout::Rect;
+use ratatui_core::layout::Rect;
 
 const KEYSPACES: [Column<KeyspaceView>; 8] = [
     Column { title: "name", rank: 0, least: 10, right: false, cell: name },

@@ -15,8 +15,8 @@ use crate::view::widgets::ring_health;
 use crate::view::widgets::table::{self, At, Column};
 use crate::view::widgets::trends::Trends;
 use proto::v1::NodeState;
-use ratatui::layout::Rect;
-use ratatui::style::Style;
+use ratatui_core::layout::Rect;
+use ratatui_core::style::Style;
 
 /// Cells of the sparkline: 75 seconds each.
 const SPARKS: usize = 12;
@@ -199,7 +199,7 @@ fn keepers(cluster: &Cluster, node: &Node) -> Vec<String> {
         (keys > 0).then(|| (keys, format!("{} {}{old}", keeper.seen.name, count(keys))))
     };
     let mut keepers: Vec<_> = cluster.nodes.iter().filter_map(kept).collect();
-    keepers.sort_by_key(|(keys, _)| std::cmp::Reverse(*keys));
+    proto::sort::by_key(&mut keepers, |(keys, _)| std::cmp::Reverse(*keys));
     keepers.into_iter().map(|(_, text)| text).collect()
 }
 

@@ -11,7 +11,7 @@ use crate::view::widgets::chrome::{self, Room, Said, boxes, outdated, top};
 use crate::view::widgets::event_log;
 use crate::view::widgets::frame::Band;
 use crate::view::widgets::table::At;
-use ratatui::layout::Rect;
+use ratatui_core::layout::Rect;
 
 /// Draws the view.
 pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {

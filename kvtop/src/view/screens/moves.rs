@@ -12,8 +12,8 @@ use crate::view::widgets::frame::Band;
 use crate::view::widgets::table::{At, Column, List};
 use proto::op::{progress, stuck_count, summary_progress};
 use proto::v1::{MoveNode, MovePair, Moving, Op, OpState, OpSummary, Stuck};
-use ratatui::layout::Rect;
-use ratatui::style::Style;
+use ratatui_core::layout::Rect;
+use ratatui_core::style::Style;
 
 /// Columns of the bar of one copy.
 const BAR: usize = 6;
@@ -404,7 +404,7 @@ fn eta(op: &Op) -> String {
 fn shares(op: &Op, at: &At<'_>, room: usize) -> Said {
     let mut changing: Vec<&MoveNode> = op.nodes.iter().filter(|node| is_changing(node)).collect();
     let by = |node: &MoveNode| (node.share_after - node.share_before).abs();
-    changing.sort_by(|a, b| by(b).total_cmp(&by(a)));
+    proto::sort::by(&mut changing, |a, b| by(b).total_cmp(&by(a)));
     if changing.is_empty() {
         return vec![("no share changes".into(), Level::Ok)];
     }
@@ -511,7 +511,7 @@ fn pairs(moves: &Moves, op: &Op) -> Vec<Pair> {
             stuck_since: stuck_since(pair),
         })
         .collect();
-    rows.sort_by_key(|row| match () {
+    proto::sort::by_key(&mut rows, |row| match () {
         () if is_there(&row.pair) => 3,
         () if !row.pair.why.is_empty() => 0,
         () if row.pair.moving.is_empty() => 2,

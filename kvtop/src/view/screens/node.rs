@@ -13,8 +13,8 @@ use crate::view::widgets::frame::Band;
 use crate::view::widgets::table::At;
 use crate::view::widgets::trends::Trends;
 use proto::v1::NodeState;
-use ratatui::layout::Rect;
-use ratatui::style::Style;
+use ratatui_core::layout::Rect;
+use ratatui_core::style::Style;
 
 /// Lines of each pair of panes.
 const PANES: u16 = 5;
@@ -109,7 +109,7 @@ fn standard(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
 /// Which node, as much as there is room for.
 fn title_line(node: &Node, room: u16) -> Said {
     let seen = &node.seen;
-    let uid: String = node.uid.iter().take(4).map(|byte| format!("{byte:02x}")).collect();
+    let uid = proto::format::hex(node.uid.get(..4).unwrap_or(&node.uid));
     let parts = [
         seen.address.clone(),
         format!("zone {}", seen.zone),

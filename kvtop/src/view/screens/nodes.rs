@@ -14,7 +14,7 @@ use crate::view::widgets::chrome;
 use crate::view::widgets::frame::Band;
 use crate::view::widgets::table::{self, At, Column};
 use proto::v1::NodeState;
-use ratatui::layout::Rect;
+use ratatui_core::layout::Rect;
 
 /// Names longer than this are shortened.
 const NAME_MAX: usize = 20;

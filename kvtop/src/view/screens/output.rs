@@ -6,8 +6,8 @@ use crate::view::last_line;
 use crate::view::text::{put, width};
 use crate::view::theme::Theme;
 use crate::view::widgets::frame::{self, Band};
-use ratatui::layout::Rect;
-use ratatui::style::Style;
+use ratatui_core::layout::Rect;
+use ratatui_core::style::Style;
 
 /// Draws what a command printed over the whole of `area`.
 pub(crate) fn render(output: &Output, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {

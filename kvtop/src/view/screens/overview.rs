@@ -11,8 +11,8 @@ use crate::view::widgets::chrome::{self, boxes, hints, outdated, top};
 use crate::view::widgets::frame::{self, Band};
 use crate::view::widgets::trends::Trends;
 use crate::view::widgets::{event_log, request_rates, ring_health};
-use ratatui::layout::Rect;
-use ratatui::style::Style;
+use ratatui_core::layout::Rect;
+use ratatui_core::style::Style;
 
 /// Lines of the table of nodes that are worth a box: its head, a node, how many more there are.
 const TABLE_MIN: u16 = 3;

@@ -13,7 +13,7 @@ use crate::view::widgets::frame::Band;
 use crate::view::widgets::heatmap;
 use crate::view::widgets::table::{self, At, Column};
 use crate::view::widgets::trends::Trends;
-use ratatui::layout::Rect;
+use ratatui_core::layout::Rect;
 
 /// Lines of the pictures of latency, at least and at most.
 const HEAT: (u16, u16) = (5, 14);

@@ -16,8 +16,8 @@ use crate::view::widgets::frame::Band;
 use crate::view::widgets::ring_diagram::Picture;
 use crate::view::widgets::ring_health;
 use crate::view::widgets::table::{self, At};
-use ratatui::layout::Rect;
-use ratatui::style::Style;
+use ratatui_core::layout::Rect;
+use ratatui_core::style::Style;
 
 /// Of more nodes a ring and a list say little.
 const NODES_MAX: usize = 24;

@@ -11,8 +11,8 @@ use crate::view::widgets::cells::{BAR_HALF, STOP, bar, dev, lag_cell};
 use crate::view::widgets::ring_diagram::hue;
 use crate::view::widgets::table::{self, At, Column};
 use proto::v1::{MoveNode, NodeState};
-use ratatui::layout::Rect;
-use ratatui::style::{Modifier, Style};
+use ratatui_core::layout::Rect;
+use ratatui_core::style::{Modifier, Style};
 
 /// The first is only there where nodes have a hue.
 const COLUMNS: [Column; 9] = [

@@ -14,8 +14,8 @@ use crate::view::widgets::frame::Band;
 use crate::view::widgets::ring_health;
 use crate::view::widgets::table::At;
 use proto::v1::NodeState;
-use ratatui::layout::Rect;
-use ratatui::style::Style;
+use ratatui_core::layout::Rect;
+use ratatui_core::style::Style;
 use std::collections::BTreeMap;
 
 /// Edges between the lines of the histogram.

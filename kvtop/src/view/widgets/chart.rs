@@ -7,7 +7,7 @@ use crate::view::canvas::Canvas;
 use crate::view::number::clock;
 use crate::view::text::{put, shorten, width};
 use crate::view::theme::Theme;
-use ratatui::layout::Rect;
+use ratatui_core::layout::Rect;
 
 /// Values in a cell, side by side, and steps, one above the other.
 const VALUES: usize = 2;

@@ -11,7 +11,7 @@ use crate::view::canvas::Canvas;
 use crate::view::number::interval;
 use crate::view::text::{below, fade, put, shorten, width};
 use crate::view::theme::Theme;
-use ratatui::layout::Rect;
+use ratatui_core::layout::Rect;
 
 /// How much of a view there is room for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -234,7 +234,7 @@ pub(crate) fn hints(app: &App, room: usize, with_tabs: bool) -> String {
         action if is_open(action).is_some() => 2,
         _ => 1,
     };
-    wanted.sort_by_key(|(place, _)| rank(*place));
+    proto::sort::by_key(&mut wanted, |(place, _)| rank(*place));
     let mut taken: Vec<(usize, String)> = Vec::new();
     let mut length = 0;
     for (place, hint) in wanted {
@@ -244,6 +244,6 @@ pub(crate) fn hints(app: &App, room: usize, with_tabs: bool) -> String {
             taken.push((place, hint));
         }
     }
-    taken.sort_by_key(|(place, _)| *place);
+    proto::sort::by_key(&mut taken, |(place, _)| *place);
     taken.into_iter().map(|(_, hint)| hint).collect::<Vec<_>>().join("  ")
 }

@@ -5,7 +5,7 @@ use crate::view::canvas::Canvas;
 use crate::view::number::clock;
 use crate::view::text::{put, shorten, width};
 use crate::view::theme::{Theme, sign};
-use ratatui::layout::Rect;
+use ratatui_core::layout::Rect;
 
 /// More nodes are counted.
 const NAMES_MAX: usize = 4;

@@ -3,8 +3,8 @@
 use crate::view::canvas::Canvas;
 use crate::view::text::{put, shorten};
 use crate::view::theme::Theme;
-use ratatui::layout::Rect;
-use ratatui::style::Style;
+use ratatui_core::layout::Rect;
+use ratatui_core::style::Style;
 
 /// One row of boxes: their titles, and the number of lines inside.
 #[derive(Debug)]

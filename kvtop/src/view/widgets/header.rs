@@ -6,8 +6,8 @@ use crate::view::canvas::Canvas;
 use crate::view::number::{clock, duration};
 use crate::view::text::{put, width};
 use crate::view::theme::{Theme, sign};
-use ratatui::layout::Rect;
-use ratatui::style::{Modifier, Style};
+use ratatui_core::layout::Rect;
+use ratatui_core::style::{Modifier, Style};
 
 /// A piece of the line; pieces with the greatest `rank` are the first to go when it gets narrow.
 struct Piece {

@@ -7,8 +7,8 @@ use crate::view::number::{UNKNOWN, duration, duration_short};
 use crate::view::text::{put, width, wrap};
 use crate::view::theme::{Theme, sign};
 use proto::v1::NodeState;
-use ratatui::layout::Rect;
-use ratatui::style::Style;
+use ratatui_core::layout::Rect;
+use ratatui_core::style::Style;
 
 const IMPACT: &str = "  impact  ";
 const WHY: &str = "  why     ";

@@ -8,7 +8,7 @@ use crate::view::number::latency;
 use crate::view::text::{put, width};
 use crate::view::theme::Theme;
 use proto::histogram::lower_bound;
-use ratatui::layout::Rect;
+use ratatui_core::layout::Rect;
 
 /// Columns of the scale.
 const SCALE: u16 = 7;

@@ -7,8 +7,8 @@ use crate::view::canvas::Canvas;
 use crate::view::number::{UNKNOWN, latency, rate_per_s};
 use crate::view::text::{put, width};
 use crate::view::theme::{SPARKS, Theme, sign};
-use ratatui::layout::Rect;
-use ratatui::style::Style;
+use ratatui_core::layout::Rect;
+use ratatui_core::style::Style;
 
 /// Latencies are of the requests of this long.
 const LATENCY_SPAN: Millis = 10_000;

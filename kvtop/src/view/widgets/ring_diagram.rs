@@ -6,8 +6,8 @@ use crate::state::{Cluster, Member, Millis, Node, Ring, Uid};
 use crate::view::canvas::Canvas;
 use crate::view::theme::Theme;
 use proto::v1::NodeState;
-use ratatui::layout::Rect;
-use ratatui::style::{Color, Style};
+use ratatui_core::layout::Rect;
+use ratatui_core::style::{Color, Style};
 use std::collections::{BTreeMap, BTreeSet};
 use std::f64::consts::TAU;
 

@@ -5,8 +5,8 @@ use crate::view::canvas::Canvas;
 use crate::view::number::percent;
 use crate::view::text::{put, width};
 use crate::view::theme::{Theme, sign};
-use ratatui::layout::Rect;
-use ratatui::style::Style;
+use ratatui_core::layout::Rect;
+use ratatui_core::style::Style;
 use std::ops::Range;
 
 /// Title of the box that counts live copies.

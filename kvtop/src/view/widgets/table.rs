@@ -7,8 +7,8 @@ use crate::view::canvas::Canvas;
 use crate::view::text::{put, width};
 use crate::view::theme::Theme;
 use proto::v1::NodeState;
-use ratatui::layout::Rect;
-use ratatui::style::{Modifier, Style};
+use ratatui_core::layout::Rect;
+use ratatui_core::style::{Modifier, Style};
 
 /// Columns between two columns.
 const GAP: usize = 2;

@@ -10,7 +10,7 @@ use crate::state::{
 use crate::view::canvas::Canvas;
 use crate::view::number::{UNKNOWN, count, duration, latency, rate, rate_per_s};
 use crate::view::theme::{Theme, sign};
-use ratatui::layout::Rect;
+use ratatui_core::layout::Rect;
 
 /// Charts beside each other.
 const COLUMNS: usize = 4;

@@ -7,16 +7,17 @@ use super::records::{self, Mark, Writer};
 use super::throttle::Throttle;
 use crate::commands::data::scan::{Wanted, Whole};
 use crate::config::Settings;
-use crate::connection::{Connection, Kind, server_ms, timed};
+use crate::connection::{Connection, Kind, server_ms};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::key;
 use crate::output::note;
 use crate::output::progress::{Progress, Tally};
-use crate::value::{hex, size, verify};
+use crate::value::verify;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use proto::format::{hex, size};
 use proto::natural;
 use proto::v1::{
     ClusterView, GetManyRequest, GetOutcome, GetReply, KeyspaceView, ScanItem, get_outcome,
@@ -153,7 +154,7 @@ impl Copying<'_> {
                 parts.push(part);
             }
         }
-        parts.sort_by_key(|part| part.partition);
+        proto::sort::by_key(&mut parts, |part| part.partition);
         Ok(parts)
     }
 
@@ -301,14 +302,11 @@ impl Copying<'_> {
     }
 
     async fn get(&self, keys: &[Bytes]) -> Result<Vec<GetOutcome>, Failure> {
-        let reply = self.connection.call("get many keys", Kind::Read, |client, budget| {
-            let request = GetManyRequest {
-                keyspace: self.settings.keyspace.clone(),
-                keys: keys.to_vec(),
-                r: None,
-                timeout_ms: server_ms(budget),
-            };
-            async move { client.kv().get_many(timed(request, budget)).await }
+        let reply = self.connection.call("get many keys", Kind::Read, |budget| GetManyRequest {
+            keyspace: self.settings.keyspace.clone(),
+            keys: keys.to_vec(),
+            r: None,
+            timeout_ms: server_ms(budget),
         });
         reply.await.map(|reply| reply.outcomes)
     }

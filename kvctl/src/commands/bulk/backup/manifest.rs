@@ -2,7 +2,7 @@
 
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::value::hex;
+use proto::format::hex;
 use proto::v1::{Compression, Conflicts, Keyspace, Mode};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -14,8 +14,9 @@ use crate::error::Failure;
 use crate::exit::Exit;
 use crate::keyspace::mode_name;
 use crate::output::note;
-use crate::time::{for_people, now_ms};
-use crate::value::hex;
+use crate::time::now_ms;
+use proto::duration;
+use proto::format::hex;
 use proto::v1::{ClusterView, Keyspace};
 use std::time::Duration;
 
@@ -101,7 +102,7 @@ pub(super) async fn run(
 
 /// Identifies the backup, its cluster and the destination. Cluster names need not be unique.
 fn source(Found { id, manifest, .. }: &Found, view: &ClusterView) -> String {
-    let age = for_people(Duration::from_millis(now_ms().saturating_sub(manifest.made_at_ms)));
+    let age = duration::format(Duration::from_millis(now_ms().saturating_sub(manifest.made_at_ms)));
     let from = format!("cluster {} ({})", manifest.cluster, manifest.cluster_id);
     format!("backup {id} of {from}, {age} old, into cluster {} ({})", view.name, hex(&view.id))
 }

@@ -8,7 +8,7 @@ use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::Table;
 use crate::output::{Answer, Envelope, note};
-use crate::value::size;
+use proto::format::size;
 use schemars::JsonSchema;
 use serde::Serialize;
 

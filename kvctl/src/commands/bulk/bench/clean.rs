@@ -2,7 +2,6 @@
 
 use super::live::Live;
 use super::records::PREFIX;
-use crate::args::units::counted;
 use crate::commands::data::delete::send;
 use crate::commands::data::scan::{self, Wanted};
 use crate::config::Settings;
@@ -12,6 +11,7 @@ use crate::exit::Exit;
 use crate::output::note;
 use bytes::Bytes;
 use futures_util::{TryStreamExt, stream::iter};
+use proto::format::counted;
 use proto::v1::DeleteRequest;
 
 /// Keys a page, and deletes under way at a time.

@@ -2,7 +2,7 @@
 
 use super::stats::Counts;
 use crate::config::Settings;
-use crate::output::progress::Schedule;
+use crate::output::progress::LineThrottle;
 use crate::time::{now_ms, time_of_day};
 use hdrhistogram::Histogram;
 use indicatif::{ProgressBar, ProgressStyle};
@@ -12,7 +12,7 @@ use std::time::Duration;
 /// Where it is shown.
 pub(super) enum Live {
     Bar(ProgressBar),
-    Lines(Schedule),
+    Lines(LineThrottle),
     Nothing,
 }
 
@@ -23,7 +23,7 @@ impl Live {
             return Self::Nothing;
         }
         if !io::stderr().is_terminal() {
-            return Self::Lines(Schedule::new());
+            return Self::Lines(LineThrottle::new());
         }
         let bar = ProgressBar::new(100);
         let style = ProgressStyle::with_template("{prefix:<10} {bar:32} {percent:>3}%  {msg}");
@@ -42,8 +42,8 @@ impl Live {
                 bar.set_position(percent);
                 bar.set_message(said.to_owned());
             }
-            Self::Lines(schedule) => {
-                if schedule.due(percent) {
+            Self::Lines(throttle) => {
+                if throttle.due(percent) {
                     let line = format!("{} {doing} {percent}% {said}", time_of_day(now_ms()));
                     let _ = writeln!(io::stderr(), "{}", line.trim_end());
                 }

@@ -9,7 +9,6 @@ use super::stats::Counts;
 use super::transport::RequestOptions;
 use super::workload::Operation;
 use crate::args;
-use crate::args::units::counted;
 use crate::config::Settings;
 use crate::error::Failure;
 use crate::exit::Exit;
@@ -17,9 +16,10 @@ use crate::keyspace::mode_name;
 use crate::output::table::{Cell, Table, Tone};
 use crate::output::{Answer, Envelope};
 use crate::printable::printable;
-use crate::time::for_people;
 use clap::ValueEnum;
 use hdrhistogram::Histogram;
+use proto::duration;
+use proto::format::counted;
 use proto::v1::{ClusterView, Keyspace, Mode};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -257,7 +257,7 @@ impl Measured {
                     Some(rate) => format!("{rate} requests a second"),
                     None => "each request after the last".to_owned(),
                 },
-                for_people(args.length)
+                duration::format(args.length)
             ),
         ];
         lines.extend(self.of_processors(settings, &data.processors));

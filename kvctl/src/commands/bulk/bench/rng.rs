@@ -63,7 +63,7 @@ fn inverse_area(area: f64) -> f64 {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{Rng, *};
     use proptest::prelude::*;
 
     #[test]

@@ -1,7 +1,7 @@
 //! Sends one benchmark client's gets, puts and deletes over gRPC or HTTP.
 
 use super::records::Records;
-use crate::connection::{server_ms, timed};
+use crate::connection::server_ms;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::http;
@@ -11,11 +11,12 @@ use hyper::{Method, StatusCode};
 use proto::client::Client;
 use proto::context;
 use proto::error::code_name;
+use proto::rpc::Rpc;
 use proto::v1::{DeleteRequest, ErrorCode, GetRequest, PutRequest};
 use serde_json::Value;
 use std::future::Future;
 use std::time::Duration;
-use tonic::{Response, Status};
+use tonic::Status;
 
 /// The header that says what a client has seen.
 const CONTEXT: &str = "kvd-context";
@@ -60,9 +61,7 @@ impl Transport {
                     explain: false,
                     ..Default::default()
                 };
-                let reply =
-                    called(options, "get", client.kv().get(timed(request, options.timeout)))
-                        .await?;
+                let reply = called(options, "get", client, request).await?;
                 let values = reply.siblings.into_iter().map(|sibling| sibling.value);
                 Ok(StoredValues { values: values.collect(), context: reply.context })
             }
@@ -95,9 +94,7 @@ impl Transport {
                     request_id: options.records.name(number, put),
                     ..Default::default()
                 };
-                called(options, "put", client.kv().put(timed(request, options.timeout)))
-                    .await
-                    .map(drop)
+                called(options, "put", client, request).await.map(drop)
             }
             Self::Http(connection) => {
                 let context = context.map(|context| context::to_text(&context));
@@ -124,9 +121,7 @@ impl Transport {
                     replace: true,
                     ..Default::default()
                 };
-                let mut kv = client.kv();
-                let call = kv.delete(timed(request, options.timeout));
-                called(options, "delete", call).await.map(drop)
+                called(options, "delete", client, request).await.map(drop)
             }
             Self::Http(connection) => {
                 let path = options.path(&key, "w", None);
@@ -154,14 +149,16 @@ fn escaped(byte: u8) -> String {
     }
 }
 
-async fn called<T>(
+async fn called<R: Rpc>(
     options: &RequestOptions,
     doing: &str,
-    call: impl Future<Output = Result<Response<T>, Status>>,
-) -> Result<T, Failure> {
+    client: &Client,
+    request: R,
+) -> Result<R::Reply, Failure> {
+    let call = client.call(request, Some(options.timeout));
     let answer = tokio::time::timeout(options.timeout, call).await;
     let answer = answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")));
-    answer.map(Response::into_inner).map_err(|status| Failure::of_status(&status, doing))
+    answer.map_err(|status| Failure::of_status(&status, doing))
 }
 
 async fn answered(

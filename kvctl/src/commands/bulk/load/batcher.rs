@@ -6,7 +6,7 @@ use super::target::Target;
 use crate::args::WriteQuorum;
 use crate::commands::data::put::strict;
 use crate::config::Settings;
-use crate::connection::{Connection, Kind, server_ms, timed};
+use crate::connection::{Connection, Kind, server_ms};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -92,14 +92,11 @@ impl Asked {
     ) {
         let gets = gather(self.gets, |keys: Vec<Bytes>| async move {
             let reply = connection
-                .call("get many keys", Kind::Read, |client, budget| {
-                    let request = GetManyRequest {
-                        keyspace: settings.keyspace.clone(),
-                        keys: keys.clone(),
-                        r: Some(r),
-                        timeout_ms: server_ms(budget),
-                    };
-                    async move { client.kv().get_many(timed(request, budget)).await }
+                .call("get many keys", Kind::Read, |budget| GetManyRequest {
+                    keyspace: settings.keyspace.clone(),
+                    keys: keys.clone(),
+                    r: Some(r),
+                    timeout_ms: server_ms(budget),
                 })
                 .await;
             reply.map(|reply| reply.outcomes).unwrap_or_default()
@@ -107,7 +104,7 @@ impl Asked {
         let puts = gather(self.puts, |puts: Vec<(PutRequest, Expiry)>| async move {
             let was_sent = AtomicBool::new(false);
             let reply = connection
-                .call("put many keys", Kind::Write, |client, budget| {
+                .call("put many keys", Kind::Write, |budget| {
                     let retry = was_sent.swap(true, Ordering::Relaxed);
                     // The TTL is computed per attempt, so that waiting does not extend the expiry.
                     let put = |(put, expiry): &(PutRequest, Expiry)| PutRequest {
@@ -116,8 +113,7 @@ impl Asked {
                         ..put.clone()
                     };
                     let (puts, timeout_ms) = (puts.iter().map(put).collect(), server_ms(budget));
-                    let request = PutManyRequest { puts, timeout_ms };
-                    async move { client.kv().put_many(timed(request, budget)).await }
+                    PutManyRequest { puts, timeout_ms }
                 })
                 .await;
             reply.map(|reply| reply.outcomes).unwrap_or_default()

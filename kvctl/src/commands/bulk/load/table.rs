@@ -1,11 +1,11 @@
 //! Reads delimited tables with a header row, as exported by spreadsheets.
 
 use super::item::{Columns, Item, Place, TEXT_BYTES_MAX, Values};
-use crate::args::units::counted;
 use crate::error::Failure;
 use crate::key;
 use bytes::Bytes;
 use csv_core::ReadRecordResult;
+use proto::format::counted;
 use serde::Serializer;
 use std::io::{self, BufRead, Read};
 

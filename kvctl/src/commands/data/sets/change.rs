@@ -6,7 +6,7 @@ use crate::args::WriteQuorum;
 use crate::commands::data::delete;
 use crate::commands::data::put::{request_id, strict};
 use crate::config::Settings;
-use crate::connection::{Connection, Kind, server_ms, timed};
+use crate::connection::{Connection, Kind, server_ms};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::{key, output, value};
@@ -122,11 +122,10 @@ impl Change<'_> {
         let was_sent = AtomicBool::new(false);
         let reply = self
             .connection
-            .call("sadd", Kind::Write, |client, budget| {
+            .call("sadd", Kind::Write, |budget| {
                 let retry = was_sent.swap(true, Ordering::Relaxed);
                 let puts = puts.iter().map(|put| PutRequest { retry, ..put.clone() }).collect();
-                let request = PutManyRequest { puts, timeout_ms: server_ms(budget) };
-                async move { client.kv().put_many(timed(request, budget)).await }
+                PutManyRequest { puts, timeout_ms: server_ms(budget) }
             })
             .await?;
         let mut outcomes = reply.outcomes.into_iter().map(outcome);
@@ -145,14 +144,11 @@ impl Change<'_> {
         while !rest.is_empty() {
             let reply = self
                 .connection
-                .call("sadd", Kind::Read, |client, budget| {
-                    let request = GetManyRequest {
-                        keyspace: self.settings.keyspace.clone(),
-                        keys: rest.to_vec(),
-                        r: None,
-                        timeout_ms: server_ms(budget),
-                    };
-                    async move { client.kv().get_many(timed(request, budget)).await }
+                .call("sadd", Kind::Read, |budget| GetManyRequest {
+                    keyspace: self.settings.keyspace.clone(),
+                    keys: rest.to_vec(),
+                    r: None,
+                    timeout_ms: server_ms(budget),
                 })
                 .await?;
             // A reply tells of some of them, at least one.

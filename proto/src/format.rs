@@ -1,0 +1,173 @@
+//! Human-readable sizes, counts, rates and times, and hexadecimal text.
+
+use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
+
+const SIZE_UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
+
+/// Sizes from here on would round to 1024.0 with one decimal, so they use the next unit.
+const ROLLOVER: f64 = 1023.95;
+
+/// The same threshold for sizes without decimals.
+const COMPACT_ROLLOVER: f64 = 1023.5;
+
+/// Formats a size: `412 B`, `51.2 MiB`.
+pub fn size(bytes: u64) -> String {
+    match size_unit(bytes, ROLLOVER) {
+        ("B", _) => format!("{bytes} B"),
+        (unit, scale) => format!("{:.1} {unit}", bytes as f64 / scale),
+    }
+}
+
+/// Formats a size for a narrow column: `412B`, `4.1GiB`, `51MiB`.
+pub fn size_compact(bytes: u64) -> String {
+    let (unit, scale) = size_unit(bytes, COMPACT_ROLLOVER);
+    let value = bytes as f64 / scale;
+    let decimals = usize::from(unit != "B" && value < 9.95);
+    format!("{value:.decimals$}{unit}")
+}
+
+/// Formats progress, with both sizes in the unit of the larger one: `57.1/91.6 GiB`.
+pub fn size_progress(done: u64, total: u64) -> String {
+    progress(done, total, ROLLOVER, " ")
+}
+
+/// Formats progress for a narrow column: `57.1/91.6GiB`.
+pub fn size_progress_compact(done: u64, total: u64) -> String {
+    progress(done, total, COMPACT_ROLLOVER, "")
+}
+
+/// Formats a count with its noun: `1 partition`, `2 partitions`.
+pub fn counted(count: u64, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
+/// Formats a count for a narrow column: `812`, `18.2k`.
+pub fn count(count: u64) -> String {
+    if count < 10_000 { count.to_string() } else { rate(count as f64) }
+}
+
+/// Formats a rate without its unit: `0`, `3.1`, `124`, `1.52k`.
+pub fn rate(per_second: f64) -> String {
+    match per_second {
+        r if r <= 0.0 => "0".into(),
+        r if r < 0.05 => "<0.1".into(),
+        r if r < 9.95 => format!("{r:.1}"),
+        r if r < 999.5 => format!("{r:.0}"),
+        r if r < 999_500.0 => scaled(r / 1e3, "k"),
+        r if r < 999_500_000.0 => scaled(r / 1e6, "M"),
+        r => scaled(r / 1e9, "G"),
+    }
+}
+
+/// Formats a ratio as a percentage with one decimal: `8.3%`.
+pub fn percent(ratio: f64) -> String {
+    format!("{:.1}%", ratio * 100.0)
+}
+
+/// Formats a latency: `80us`, `0.42ms`, `4.1ms`, `412ms`, `1.2s`.
+pub fn latency(micros: u64) -> String {
+    match micros {
+        0..100 => format!("{micros}us"),
+        100..995 => format!("{:.2}ms", micros as f64 / 1e3),
+        995..9_950 => format!("{:.1}ms", micros as f64 / 1e3),
+        9_950..999_500 => format!("{:.0}ms", micros as f64 / 1e3),
+        _ => format!("{:.1}s", micros as f64 / 1e6),
+    }
+}
+
+/// Formats the time of day in UTC: `14:02:07`.
+pub fn clock(unix_ms: u64) -> String {
+    let seconds = unix_ms / 1000 % 86_400;
+    format!("{:02}:{:02}:{:02}", seconds / 3600, seconds / 60 % 60, seconds % 60)
+}
+
+/// Encodes bytes as lowercase hexadecimal.
+pub fn hex(bytes: &[u8]) -> String {
+    HEXLOWER.encode(bytes)
+}
+
+/// Decodes hexadecimal text in either case.
+pub fn from_hex(text: &[u8]) -> Option<Vec<u8>> {
+    HEXLOWER_PERMISSIVE.decode(text).ok()
+}
+
+/// Returns the smallest unit in which `bytes` is below `rollover`, and that unit's size in bytes.
+fn size_unit(bytes: u64, rollover: f64) -> (&'static str, f64) {
+    let (mut unit, mut scale) = (0, 1.0);
+    while bytes as f64 / scale >= rollover && unit + 1 < SIZE_UNITS.len() {
+        (unit, scale) = (unit + 1, scale * 1024.0);
+    }
+    (SIZE_UNITS[unit], scale)
+}
+
+fn progress(done: u64, total: u64, rollover: f64, gap: &str) -> String {
+    match size_unit(total.max(done), rollover) {
+        ("B", _) => format!("{done}/{total}{gap}B"),
+        (unit, scale) => {
+            format!("{:.1}/{:.1}{gap}{unit}", done as f64 / scale, total as f64 / scale)
+        }
+    }
+}
+
+fn scaled(value: f64, unit: &str) -> String {
+    match value {
+        v if v < 9.995 => format!("{v:.2}{unit}"),
+        v if v < 99.95 => format!("{v:.1}{unit}"),
+        v => format!("{v:.0}{unit}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sizes_use_the_largest_fitting_unit() {
+        for (bytes, text) in [
+            (0, "0 B"),
+            (1023, "1023 B"),
+            (1024, "1.0 KiB"),
+            (53_687_091, "51.2 MiB"),
+            (1024 * 1024 - 1, "1.0 MiB"),
+            (u64::MAX, "16.0 EiB"),
+        ] {
+            assert_eq!(size(bytes), text);
+        }
+    }
+
+    #[test]
+    fn both_sizes_of_a_progress_share_a_unit() {
+        assert_eq!(size_progress(57 << 30, 91 << 30), "57.0/91.0 GiB");
+        assert_eq!(size_progress(1 << 20, 2 << 30), "0.0/2.0 GiB");
+        assert_eq!(size_progress(3, 1000), "3/1000 B");
+        assert_eq!(size_progress(0, 0), "0/0 B");
+    }
+
+    #[test]
+    fn rates_are_short_at_any_size() {
+        let cases = [
+            (0.0, "0"),
+            (0.01, "<0.1"),
+            (3.12, "3.1"),
+            (9.96, "10"),
+            (124.4, "124"),
+            (999.6, "1.00k"),
+            (1_520.0, "1.52k"),
+            (15_230.0, "15.2k"),
+            (152_300.0, "152k"),
+            (1.5e6, "1.50M"),
+        ];
+        for (value, text) in cases {
+            assert_eq!(rate(value), text);
+        }
+    }
+
+    #[test]
+    fn hex_is_written_in_lowercase_and_read_in_either_case() {
+        assert_eq!(hex(&[0, 0xab]), "00ab");
+        assert_eq!(from_hex(b"00aB"), Some(vec![0, 0xab]));
+        for bad in ["0", "0g", "+1", "0x00"] {
+            assert_eq!(from_hex(bad.as_bytes()), None, "{bad}");
+        }
+    }
+}

@@ -1,0 +1,131 @@
+//! The text of a plan, as kvctl and kvtop show it. Layout and colour are left to the caller.
+
+use crate::format::{counted, percent, size};
+use crate::v1::{Plan, PlanLoss, PlanNode};
+use crate::{duration, sort};
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+/// The safety check that fails for a plan that loses data.
+const DATA_LOSS: &str = "data-loss";
+
+/// Summarizes the effects of a plan, as a label and a description per line.
+pub fn facts(plan: &Plan, ascii: bool) -> Vec<(&'static str, String)> {
+    let mut facts = vec![("moves", moves(plan)), ("safety", safety(plan))];
+    if plan.partition_bits_before != plan.partition_bits_after {
+        let bits = [plan.partition_bits_before, plan.partition_bits_after];
+        let [before, after] = bits.map(|bits| (1_u64 << bits.min(63)).to_string());
+        facts.push((
+            "ring",
+            format!("{} partitions; no data moves for it", becomes(&before, &after, ascii)),
+        ));
+    }
+    if plan.transitions > 0 {
+        let count = counted(plan.transitions, "partition");
+        facts.push(("quorum", format!("{count} change replicas or quorum, one at a time")));
+    }
+    if plan.seconds > 0 {
+        let time = duration::format_seconds(plan.seconds);
+        let rate = match plan.bytes_moved {
+            0 => String::new(),
+            _ => format!(" at {}/s", size(plan.bytes_per_second)),
+        };
+        facts.push(("time", format!("about {time}{rate}")));
+    }
+    if plan.fullest_ratio_next > 0.0 {
+        let (spread, next) = (plan.spread, plan.spread + 1);
+        let (now, then) = (plan.fullest_ratio, plan.fullest_ratio_next);
+        let words = format!(
+            "{spread} zones, the fullest node at {now:.2} of its weight; {next} zones: {then:.2}"
+        );
+        facts.push(("spread", words));
+    }
+    facts
+}
+
+/// Describes how much data a plan moves.
+pub fn moves(plan: &Plan) -> String {
+    match plan.copies_moved {
+        0 => "nothing".to_owned(),
+        moved => format!("{moved} of {} copies, {}", plan.copies_total, size(plan.bytes_moved)),
+    }
+}
+
+/// Describes the effect of a plan on live copies, zones and disk usage.
+pub fn safety(plan: &Plan) -> String {
+    let (least, now) = (plan.min_live_copies, plan.min_live_copies_now);
+    let loses = !plan.losses.is_empty() || plan.forces.iter().any(|force| force == DATA_LOSS);
+    let live = match () {
+        () if loses => "data would be LOST, see below".to_owned(),
+        () if least < now => format!("live copies drop from {now} to {least} somewhere"),
+        () => "live copies never drop".to_owned(),
+    };
+    // Copies span at most `spread` zones, however many there are.
+    let zones = |zone: fn(&PlanNode) -> &String| {
+        let zones: BTreeSet<&String> = plan.nodes.iter().map(zone).collect();
+        zones.into_iter().filter(|zone| !zone.is_empty()).take(plan.spread as usize).count()
+    };
+    let (before, after) = (zones(|node| &node.zone), zones(|node| &node.zone_after));
+    let zones = match (plan.zones_distinct, plan.spread) {
+        (false, _) => "; copies span FEWER ZONES than they should".to_owned(),
+        (true, _) if after < before => {
+            format!("; copies in {} instead of {before}", counted(after as u64, "zone"))
+        }
+        (true, 0 | 1) => String::new(),
+        (true, _) => "; zones stay distinct".to_owned(),
+    };
+    let disk = match plan.disk_peak_ratio {
+        peak if peak > 0.0 => format!("; peak disk {:.0}%", peak * 100.0),
+        _ => String::new(),
+    };
+    live + &zones + &disk
+}
+
+/// Describes the data that a plan loses, in one line per node and keyspace.
+pub fn losses(plan: &Plan) -> Vec<String> {
+    let line = |loss: &PlanLoss| {
+        let (node, keyspace) = (&loss.node, &loss.keyspace);
+        let mut parts = Vec::new();
+        if loss.partitions > 0 {
+            let count = counted(u64::from(loss.partitions), "partition");
+            parts.push(format!("{count} of which no live copy is left"));
+        }
+        if loss.thin > 0 {
+            let count = counted(u64::from(loss.thin), "partition");
+            parts.push(format!("{count} of which it alone may have the latest writes"));
+        }
+        format!("lost with {node} in {keyspace}: {}", parts.join(", "))
+    };
+    plan.losses.iter().map(line).collect()
+}
+
+/// Returns the nodes of a plan, those whose number of copies changes most first.
+pub fn nodes_by_change(plan: &Plan) -> Vec<&PlanNode> {
+    let mut nodes: Vec<&PlanNode> = plan.nodes.iter().collect();
+    sort::by_key(&mut nodes, |node| Reverse(node.copies.abs_diff(node.copies_after)));
+    nodes
+}
+
+/// Returns a node's table row: name, share, copies, data afterwards and disk usage afterwards.
+pub fn node_row(node: &PlanNode, ascii: bool) -> [String; 5] {
+    let share = |ratio: f64| if ratio == 0.0 { "0".to_owned() } else { percent(ratio) };
+    let disk = match node.disk_ratio_after {
+        ratio if ratio > 0.0 => format!("{:.0}%", ratio * 100.0),
+        _ => "?".to_owned(),
+    };
+    [
+        node.node.clone(),
+        becomes(&share(node.share_ratio), &share(node.share_ratio_after), ascii),
+        becomes(&node.copies.to_string(), &node.copies_after.to_string(), ascii),
+        size(node.bytes_after),
+        disk,
+    ]
+}
+
+/// Formats a change as `36 → 26`, or only the new value if it is unchanged or had no old value.
+pub fn becomes(before: &str, after: &str, ascii: bool) -> String {
+    if before == after || before.is_empty() {
+        return after.to_owned();
+    }
+    format!("{before} {} {after}", if ascii { "->" } else { "→" })
+}

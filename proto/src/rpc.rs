@@ -1,0 +1,176 @@
+//! Unary calls through one non-generic code path.
+//!
+//! The generated clients instantiate tonic's whole call machinery for every method, in every crate
+//! that uses them. Here only encoding and decoding depend on the message type, and both are compiled
+//! once, in this crate. Use [`Client::call`](crate::client::Client::call).
+
+use crate::{MESSAGE_BYTES_MAX, v1};
+use bytes::{Buf, Bytes};
+use futures_util::future::BoxFuture;
+use prost::Message;
+use std::time::Duration;
+use tonic::Status;
+use tonic::client::Grpc;
+use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
+use tonic::codegen::http::uri::PathAndQuery;
+use tonic::transport::Channel;
+
+/// The request message of a unary method, with its type erased.
+pub trait Request: Send + Sync + 'static {
+    /// Returns the gRPC path of the method.
+    fn path(&self) -> &'static str;
+
+    /// Appends the encoded message to `buffer`.
+    fn encode_into(&self, buffer: &mut EncodeBuf<'_>) -> Result<(), Status>;
+}
+
+/// Associates a request message with its reply.
+pub trait Rpc: Request {
+    /// The reply message.
+    type Reply;
+
+    /// Decodes a reply. Its `bytes` fields share the memory of `encoded`.
+    fn decode_reply(encoded: Bytes) -> Result<Self::Reply, Status>;
+}
+
+macro_rules! methods {
+    ($($path:literal: $request:ident => $reply:ident,)*) => {
+        $(
+            impl Request for v1::$request {
+                fn path(&self) -> &'static str {
+                    concat!("/kvd.v1.", $path)
+                }
+
+                fn encode_into(&self, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+                    self.encode(buffer).map_err(|error| Status::internal(error.to_string()))
+                }
+            }
+
+            impl Rpc for v1::$request {
+                type Reply = v1::$reply;
+
+                fn decode_reply(encoded: Bytes) -> Result<Self::Reply, Status> {
+                    v1::$reply::decode(encoded).map_err(|error| Status::internal(error.to_string()))
+                }
+            }
+        )*
+
+        #[cfg(test)]
+        const METHODS: &[[&str; 3]] = &[$([$path, stringify!($request), stringify!($reply)]),*];
+    };
+}
+
+methods! {
+    "Kv/Get": GetRequest => GetReply,
+    "Kv/Put": PutRequest => WriteReply,
+    "Kv/Delete": DeleteRequest => WriteReply,
+    "Kv/Touch": TouchRequest => WriteReply,
+    "Kv/Add": AddRequest => AddReply,
+    "Kv/Scan": ScanRequest => ScanReply,
+    "Kv/GetMany": GetManyRequest => GetManyReply,
+    "Kv/PutMany": PutManyRequest => PutManyReply,
+    "Admin/InitCluster": InitClusterRequest => ClusterView,
+    "Admin/GetCluster": GetClusterRequest => ClusterView,
+    "Admin/GetLayout": GetLayoutRequest => LayoutView,
+    "Admin/Locate": LocateRequest => LocateReply,
+    "Admin/CreateKeyspace": CreateKeyspaceRequest => Keyspace,
+    "Admin/ReadCopy": ReadCopyRequest => ReadCopyReply,
+    "Admin/Scrub": ScrubRequest => ScrubReply,
+    "Admin/Compact": CompactRequest => CompactReply,
+    "Admin/Certs": CertsRequest => CertsReply,
+    "Admin/Events": EventsRequest => EventsReply,
+    "Admin/Hints": HintsRequest => HintsReply,
+    "Admin/Repair": RepairRequest => RepairReply,
+    "Admin/Gc": GcRequest => GcReply,
+    "Admin/GetPartitions": GetPartitionsRequest => PartitionsReply,
+    "Admin/MakePlan": MakePlanRequest => Plan,
+    "Admin/ApplyPlan": ApplyPlanRequest => Op,
+    "Admin/Ops": OpsRequest => OpsReply,
+    "Admin/Drain": DrainRequest => DrainReply,
+    "Admin/GetSafety": GetSafetyRequest => SafetyReply,
+}
+
+/// Sends a request and returns the encoded reply. `timeout` is passed to the server.
+pub(crate) fn send(
+    channel: Channel,
+    message: Box<dyn Request>,
+    timeout: Option<Duration>,
+) -> BoxFuture<'static, Result<Bytes, Status>> {
+    let path = PathAndQuery::from_static(message.path());
+    let mut request = tonic::Request::new(Erased(message));
+    if let Some(timeout) = timeout {
+        request.set_timeout(timeout);
+    }
+    let mut grpc = Grpc::new(channel)
+        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX);
+    Box::pin(async move {
+        // The generated clients return the same status.
+        let not_ready = |error| Status::unknown(format!("Service was not ready: {error}"));
+        grpc.ready().await.map_err(not_ready)?;
+        Ok(grpc.unary(request, path, ErasedCodec).await?.into_inner())
+    })
+}
+
+/// A named type, because the compiler cannot prove `Send` for a future that holds a bare `dyn`.
+struct Erased(Box<dyn Request>);
+
+struct ErasedCodec;
+
+impl Codec for ErasedCodec {
+    type Encode = Erased;
+    type Decode = Bytes;
+    type Encoder = Self;
+    type Decoder = Self;
+
+    fn encoder(&mut self) -> Self {
+        Self
+    }
+
+    fn decoder(&mut self) -> Self {
+        Self
+    }
+}
+
+impl Encoder for ErasedCodec {
+    type Item = Erased;
+    type Error = Status;
+
+    fn encode(&mut self, message: Erased, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        message.0.encode_into(buffer)
+    }
+}
+
+impl Decoder for ErasedCodec {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_table_lists_every_unary_method_of_the_contract() {
+        let mut declared = Vec::new();
+        for (service, source) in
+            [("Kv", include_str!("../kv.proto")), ("Admin", include_str!("../admin.proto"))]
+        {
+            for line in source.lines().filter_map(|line| line.trim().strip_prefix("rpc ")) {
+                let parts: Vec<&str> = line.split(['(', ')']).collect();
+                if !line.contains("(stream ") {
+                    declared.push([
+                        format!("{service}/{}", parts[0]),
+                        parts[1].into(),
+                        parts[3].into(),
+                    ]);
+                }
+            }
+        }
+        assert_eq!(declared, METHODS);
+    }
+}
