@@ -39,7 +39,7 @@ fn a_dump_waits_for_all_replicas_and_says_so_if_it_has_to_do_without() {
     }
     let back = run(&node.address, &["dump", "--prefix", "back/"]);
     exits(&back, 0);
-    let away = run(&node.address, &["dump", "--prefix", "away/", "--timeout", "300ms"]);
+    let away = run(&node.address, &["dump", "--prefix", "away/", "--timeout", "1s"]);
     exits(&away, 12);
     for dump in [&back, &away] {
         assert_eq!(text(&dump.stdout).lines().count(), 1);
@@ -80,7 +80,7 @@ fn what_load_could_not_store_is_listed() {
     exits(&load, 12);
     let failed = json(&load.stdout);
     assert_eq!((&failed["error"], &failed["line"]), (&"USAGE".into(), &1.into()));
-    let load = run_with_stdin(NOWHERE, &["load", "-"], &lines[9..]);
+    let load = run_with_stdin(nowhere(), &["load", "-"], &lines[9..]);
     exits(&load, 6);
 }
 

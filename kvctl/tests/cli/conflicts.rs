@@ -1,7 +1,7 @@
 //! Concurrent values: found, made one, edited.
 
 use crate::stub::*;
-use std::process::Command;
+use std::io::Read;
 
 /// A node whose key `k` has these values.
 fn with(values: &[&str]) -> Node {
@@ -113,15 +113,23 @@ fn an_editor_needs_a_terminal() {
     fails(&run(&node.address, &["edit", "k"]), 9);
 }
 
-/// Runs `kvctl edit k` in a terminal, with this for an editor.
+/// Runs `kvctl edit k` in a pseudo-terminal. Returns its output, followed by `exit CODE`.
 fn edit(node: &Node, editor: &str) -> String {
     let home = tempfile::tempdir().unwrap();
-    let line = format!("{} edit k; echo \"exit $?\"", env!("CARGO_BIN_EXE_kvctl"));
-    let mut script = Command::new("script");
-    script.args(["-qec", &line, "/dev/null"]).env("HOME", home.path()).env("EDITOR", editor);
-    script.env("KVCTL_ENDPOINTS", &node.address).env_remove("VISUAL").env_remove("CI");
-    let output = script.output().expect("script, of util-linux");
-    text(&output.stdout).to_owned()
+    let (mut terminal, device) = pty_process::blocking::open().unwrap();
+    let mut child = pty_process::blocking::Command::new(env!("CARGO_BIN_EXE_kvctl"))
+        .args(["edit", "k"])
+        .env_clear()
+        .env("PATH", std::env::var_os("PATH").unwrap_or_default())
+        .env("HOME", home.path())
+        .env("EDITOR", editor)
+        .env("KVCTL_ENDPOINTS", &node.address)
+        .spawn(device)
+        .unwrap();
+    let mut output = Vec::new();
+    // Linux reports the end of a terminal's output as EIO.
+    let _ = terminal.read_to_end(&mut output);
+    format!("{}exit {}", text(&output), child.wait().unwrap().code().unwrap())
 }
 
 #[test]

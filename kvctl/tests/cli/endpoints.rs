@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 #[test]
 fn a_member_seen_once_stands_in_for_a_dead_seed() {
     let (node, home) = (Node::start(1), tempfile::tempdir().unwrap());
-    let both = format!("{NOWHERE},{}", node.address);
+    let both = format!("{},{}", nowhere(), node.address);
     // Endpoints as a set name the cache: found through the second, kept for both.
     exits(&kvctl(home.path(), &both, &["exists", "k"]).output().unwrap(), 3);
     let seeds = home.path().join(".local/state/kvctl/seeds");
@@ -41,7 +41,7 @@ fn a_member_seen_once_stands_in_for_a_dead_seed() {
 /// Addresses where no request is served, each in its way, and how that is called.
 fn bad_endpoints(blank: &Node, draining: &Node) -> [(String, &'static str); 6] {
     [
-        (NOWHERE.to_owned(), "Connection refused"),
+        (nowhere().to_owned(), "Connection refused"),
         (blank.address.clone(), "has no cluster yet"),
         (draining.address.clone(), "takes no requests now"),
         (says(b""), "did not answer within "),
@@ -81,7 +81,7 @@ fn a_bad_endpoint_hides_no_good_one_and_costs_little() {
     std::fs::write(folder.join("config.toml"), "cluster_id = \"0101\"").unwrap();
     let both = format!("{},{},{}", other.address, blank.address, good.address);
     assert_eq!(kvctl(home.path(), &both, &["get", "k"]).output().unwrap().stdout, b"v");
-    let neither = format!("{},{NOWHERE}", other.address);
+    let neither = format!("{},{}", other.address, nowhere());
     let refused = kvctl(home.path(), &neither, &["get", "k"]).output().unwrap();
     fails(&refused, 8);
     let said = text(&refused.stderr);
@@ -102,17 +102,21 @@ fn when_no_endpoint_serves_each_is_named_with_its_reason() {
     };
     let mut addresses: Vec<&str> = bad.iter().map(|(address, _)| address.as_str()).collect();
     // Whichever is asked last: one that drains was of use a moment ago, and will be again.
-    for _ in 0..2 {
-        let get = run(&addresses.join(","), &["get", "k"]);
+    let one_order = addresses.join(",");
+    addresses.swap(1, 2);
+    // Each command waits for the silent endpoint, so they run concurrently.
+    let home = tempfile::tempdir().unwrap();
+    let start = |endpoints: &str, args: &[&str]| Going::start(kvctl(home.path(), endpoints, args));
+    let gets = [one_order, addresses.join(",")].map(|endpoints| start(&endpoints, &["get", "k"]));
+    let status = [&addresses[..1], &addresses[3..]].concat().join(",");
+    let status = start(&status, &["status", "--connect-timeout", "500ms"]).ended();
+    fails(&status, 6);
+    named(&status, &[&bad[..1], &bad[3..]].concat());
+    for get in gets.map(Going::ended) {
         fails(&get, 6);
         assert!(text(&get.stderr).starts_with("error[DRAINING]"), "{}", text(&get.stderr));
         named(&get, &bad);
-        addresses.swap(1, 2);
     }
-    let status = [&addresses[..1], &addresses[3..]].concat().join(",");
-    let status = run(&status, &["status", "--connect-timeout", "500ms"]);
-    fails(&status, 6);
-    named(&status, &[&bad[..1], &bad[3..]].concat());
 }
 
 #[test]
@@ -128,7 +132,7 @@ fn who_waits_waits_for_a_cluster_that_is_not_there_yet() {
         node.plans.lock().unwrap().closed = None;
         exits(&going.ended(), 0);
     }
-    let late = run(NOWHERE, &["check", "--wait", "--timeout", "100ms"]);
+    let late = run(nowhere(), &["check", "--wait", "--timeout", "100ms"]);
     fails(&late, 7);
     assert!(text(&late.stderr).contains("Connection refused"), "{}", text(&late.stderr));
 }

@@ -33,7 +33,7 @@ fn wrong_usage_exits_2() {
         &["help", "frobnicate"],
         &["load", "/nonexistent/file"],
     ] {
-        let output = run(NOWHERE, args);
+        let output = run(nowhere(), args);
         assert_eq!(output.status.code(), Some(2), "{args:?}");
         assert!(output.stdout.is_empty(), "{args:?}");
     }
@@ -42,12 +42,12 @@ fn wrong_usage_exits_2() {
 #[test]
 fn an_unreachable_cluster_exits_6_quickly_and_in_words() {
     let start = Instant::now();
-    let output = run(NOWHERE, &["status"]);
+    let output = run(nowhere(), &["status"]);
     fails(&output, 6);
     assert!(start.elapsed() < Duration::from_secs(5));
     let stderr = text(&output.stderr);
     assert!(stderr.starts_with("error[UNREACHABLE]: no node reachable\n"), "{stderr}");
-    assert!(stderr.contains(NOWHERE) && stderr.contains("  try "), "{stderr}");
+    assert!(stderr.contains(nowhere()) && stderr.contains("  try "), "{stderr}");
     assert!(!stderr.contains('\x1b'), "no colour in a pipe");
 }
 
@@ -59,7 +59,7 @@ fn with_json_a_failure_is_one_line_of_json() {
         (&["get", "-o", "json"], 2),
         (&["get", "k", "-o", "json", "--timeout", "x"], 2),
     ] {
-        let output = run(NOWHERE, args);
+        let output = run(nowhere(), args);
         fails(&output, exit);
         assert_eq!(text(&output.stderr).lines().count(), 1, "{args:?}");
         let error = &json(&output.stderr)["error"];
@@ -81,13 +81,13 @@ fn help_is_data_and_lists_the_exit_codes() {
         &["get", "--help"],
         &["--version"],
     ] {
-        let output = run(NOWHERE, args);
+        let output = run(nowhere(), args);
         exits(&output, 0);
         assert!(!output.stdout.is_empty() && output.stderr.is_empty(), "{args:?}");
     }
-    let help = run(NOWHERE, &["help", "put"]);
+    let help = run(nowhere(), &["help", "put"]);
     assert!(text(&help.stdout).contains("Examples:"));
-    let codes = run(NOWHERE, &["help", "exit-codes"]);
+    let codes = run(nowhere(), &["help", "exit-codes"]);
     exits(&codes, 0);
     for code in ["0 ", "5 ", "12 ", "141 "] {
         assert!(text(&codes.stdout).lines().any(|line| line.starts_with(code)));
@@ -97,11 +97,11 @@ fn help_is_data_and_lists_the_exit_codes() {
 #[test]
 fn completions_and_version_need_no_cluster() {
     for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
-        let output = run(NOWHERE, &["completions", shell]);
+        let output = run(nowhere(), &["completions", shell]);
         exits(&output, 0);
         assert!(text(&output.stdout).contains("KVCTL_COMPLETE"), "{shell}");
     }
-    let output = run(NOWHERE, &["version", "-o", "json"]);
+    let output = run(nowhere(), &["version", "-o", "json"]);
     exits(&output, 0);
     let version = json(&output.stdout);
     assert_eq!(version["data"]["kvctl"], env!("CARGO_PKG_VERSION"));
@@ -131,20 +131,20 @@ fn a_shell_is_told_what_may_follow_and_which_names_there_are() {
     assert_eq!(completed(at, "kvctl keyspaces show d"), "default");
     assert_eq!(completed(at, "kvctl get -k d"), "default");
     assert_eq!(completed(at, "kvctl --profile l"), "live");
-    assert_eq!(completed(NOWHERE, "kvctl nodes show n"), "", "silent where nobody answers");
+    assert_eq!(completed(nowhere(), "kvctl nodes show n"), "", "silent where nobody answers");
     let elsewhere = format!("kvctl --endpoint {at} nodes show n");
-    assert_eq!(completed(NOWHERE, &elsewhere), "n1");
+    assert_eq!(completed(nowhere(), &elsewhere), "n1");
     assert_eq!(completed(at, "kvctl get u"), "", "never keys");
 }
 
 #[test]
 fn every_command_has_a_manual_page() {
     let folder = tempfile::tempdir().unwrap();
-    let page = run(NOWHERE, &["man", "nodes", "add"]);
+    let page = run(nowhere(), &["man", "nodes", "add"]);
     exits(&page, 0);
     assert!(text(&page.stdout).contains(".TH kvctl-nodes-add 1"), "{}", text(&page.stdout));
-    fails(&run(NOWHERE, &["man", "frobnicate"]), 2);
-    exits(&run(NOWHERE, &["man", "--out-dir", folder.path().to_str().unwrap()]), 0);
+    fails(&run(nowhere(), &["man", "frobnicate"]), 2);
+    exits(&run(nowhere(), &["man", "--out-dir", folder.path().to_str().unwrap()]), 0);
     for name in ["kvctl.1", "kvctl-get.1", "kvctl-nodes-add.1", "kvctl-bench.1"] {
         assert!(folder.path().join(name).exists(), "{name}");
     }
@@ -154,7 +154,7 @@ fn every_command_has_a_manual_page() {
 fn a_reader_that_goes_away_ends_it_quietly() {
     for args in [&["completions", "bash"] as &[&str], &["--help"], &["help", "exit-codes"]] {
         let home = tempfile::tempdir().unwrap();
-        let mut command = kvctl(home.path(), NOWHERE, args);
+        let mut command = kvctl(home.path(), nowhere(), args);
         // The reading end is closed before kvctl starts, so the first write must fail.
         let (reader, writer) = std::io::pipe().unwrap();
         drop(reader);
@@ -168,13 +168,14 @@ fn a_reader_that_goes_away_ends_it_quietly() {
 
 #[test]
 fn without_a_terminal_init_wants_yes_and_prints_the_command() {
-    let args = ["cluster", "init", "--name", "it's", "n1=127.0.0.1:1", "--zone", "a"];
-    let output = run(NOWHERE, &args);
+    let member = format!("n1={}", nowhere());
+    let args = ["cluster", "init", "--name", "it's", &member, "--zone", "a"];
+    let output = run(nowhere(), &args);
     fails(&output, 9);
-    let command = r"kvctl cluster init --name 'it'\''s' n1=127.0.0.1:1 --zone a --yes";
-    assert!(text(&output.stderr).contains(command), "{}", text(&output.stderr));
+    let command = format!(r"kvctl cluster init --name 'it'\''s' {member} --zone a --yes");
+    assert!(text(&output.stderr).contains(&command), "{}", text(&output.stderr));
     let confirmed = [&args[..], &["--yes"]].concat();
-    fails(&run(NOWHERE, &confirmed), 6);
+    fails(&run(nowhere(), &confirmed), 6);
 }
 
 #[test]
@@ -183,7 +184,7 @@ fn a_config_file_that_cannot_be_read_exits_2() {
     let folder = home.path().join(".config/kvctl");
     std::fs::create_dir_all(&folder).unwrap();
     std::fs::write(folder.join("config.toml"), "keyspace = [").unwrap();
-    fails(&kvctl(home.path(), NOWHERE, &["status"]).output().unwrap(), 2);
+    fails(&kvctl(home.path(), nowhere(), &["status"]).output().unwrap(), 2);
 }
 
 #[test]

@@ -61,14 +61,18 @@ fn without_a_terminal_nothing_is_applied_and_the_command_to_do_it_is_printed() {
 
 #[test]
 fn with_yes_what_was_shown_is_applied_and_waited_for() {
-    let node = Node::start(1);
-    for (at, args) in CHANGES.iter().enumerate() {
-        let output = run(&node.address, &with(args, &["--yes"]));
+    // Each command mostly waits between polls, so they run concurrently.
+    let runs = CHANGES.map(|args| {
+        let (node, home) = (Node::start(1), tempfile::tempdir().unwrap());
+        let command = Going::start(kvctl(home.path(), &node.address, &with(args, &["--yes"])));
+        (args, node, home, command)
+    });
+    for (args, node, _home, command) in runs {
+        let output = command.ended();
         exits(&output, 0);
-        let id = format!("op-{:08x}", at + 1);
-        assert!(text(&output.stdout).starts_with(&format!("{id}  done in ")), "{args:?}");
+        assert!(text(&output.stdout).starts_with("op-00000001  done in "), "{args:?}");
         let plans = node.plans.lock().unwrap();
-        assert_eq!(plans.applied.len(), at + 1, "{args:?}");
+        assert_eq!(plans.applied.len(), 1, "{args:?}");
         let applied = plans.applied.last().unwrap();
         assert_eq!(applied.digest, vec![1; 16], "{args:?}");
         assert_eq!(applied.changes, plans.made.last().unwrap().changes, "{args:?}");
@@ -292,7 +296,7 @@ fn a_signal_detaches_and_says_how_to_come_back() {
     let home = tempfile::tempdir().unwrap();
     let mut going = Going::start(kvctl(home.path(), &node.address, &["rebalance", "--yes"]));
     going.says("op-00000001 is under way");
-    going.signal("-INT");
+    going.signal(rustix::process::Signal::INT);
     let output = going.ended();
     fails(&output, 130);
     let expected = "op-00000001 goes on; to wait for it again: kvctl ops wait op-00000001\n";
@@ -392,7 +396,7 @@ fn a_plan_is_a_file_that_is_shown_applied_and_discarded() {
     assert!(matches!(&changes(&node)[..], [Wanted::Add(member)] if member.name == "n2"));
     assert!(node.plans.lock().unwrap().applied.is_empty());
 
-    let shown = run(NOWHERE, &["plan", "show", &plan]);
+    let shown = run(nowhere(), &["plan", "show", &plan]);
     exits(&shown, 0);
     assert_eq!(shown.stdout, created.stdout);
     fails(&run(&node.address, &["plan", "apply", &plan]), 9);
@@ -410,11 +414,11 @@ fn a_plan_is_a_file_that_is_shown_applied_and_discarded() {
     fails(&stale, 4);
     assert!(stderr(&stale).contains("  ring: was 1; now 2\n"), "{}", stderr(&stale));
 
-    exits(&run(NOWHERE, &["plan", "discard", &plan]), 0);
+    exits(&run(nowhere(), &["plan", "discard", &plan]), 0);
     for verb in ["show", "apply", "discard"] {
         fails(&run(&node.address, &["plan", verb, &plan]), 3);
     }
-    fails(&run(NOWHERE, &["plan", "discard", &topology]), 2);
+    fails(&run(nowhere(), &["plan", "discard", &topology]), 2);
     assert!(std::fs::exists(&topology).unwrap(), "only a plan is discarded");
 
     let undo = run(&node.address, &["plan", "create", "--undo", "op-00000001", "-o", "json"]);

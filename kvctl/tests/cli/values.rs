@@ -5,7 +5,7 @@ use crate::stub::*;
 #[test]
 fn a_context_kvctl_did_not_print_exits_4() {
     for context in ["nonsense", "kvc1.*", "kvc2.AAAA"] {
-        let output = run(NOWHERE, &["put", "k", "v", "--context", context]);
+        let output = run(nowhere(), &["put", "k", "v", "--context", context]);
         fails(&output, 4);
         assert!(text(&output.stderr).starts_with("error[CONTEXT_INVALID]"));
     }

@@ -89,7 +89,7 @@ fn who_watches_the_status_hears_what_changes() {
     drop(node);
     assert_eq!(lines.wait().unwrap().code(), Some(6), "nobody is left to ask");
     assert_eq!(documents.wait().unwrap().code(), Some(6));
-    fails(&run(NOWHERE, &["status", "--watch", "-o", "json"]), 2);
+    fails(&run(nowhere(), &["status", "--watch", "-o", "json"]), 2);
 }
 
 #[test]
@@ -209,8 +209,8 @@ fn keyspaces_are_made_and_shown() {
 fn a_cluster_is_made_through_its_first_member() {
     let node = Node::start(1);
     let member = format!("n1={}", node.address);
-    let made = run(NOWHERE, &["cluster", "init", "--name", "fake", &member, "--yes"]);
+    let made = run(nowhere(), &["cluster", "init", "--name", "fake", &member, "--yes"]);
     exits(&made, 0);
     assert!(text(&made.stdout).starts_with("cluster fake (01010101)"));
-    fails(&run(NOWHERE, &["cluster", "init", "--name", "taken", &member, "--yes"]), 4);
+    fails(&run(nowhere(), &["cluster", "init", "--name", "taken", &member, "--yes"]), 4);
 }

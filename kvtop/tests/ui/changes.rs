@@ -77,11 +77,11 @@ fn a_change_is_planned_shown_and_made_only_when_it_is_confirmed() {
     let shown = frame(&app);
     for words in [
         "kvctl nodes remove n7",
-        "moves   32 of 384 copies, 40GiB",
+        "moves   32 of 384 copies, 40.0 GiB",
         "safety  live copies never drop; zones stay distinct; peak disk 63%",
-        "time    about 11m23s at 60MiB/s",
+        "time    about 11m23s at 60.0 MiB/s",
         "▲ n2 stays 12% above its share",
-        "n7    8.3% → 0     32 → 0   0B",
+        "n7    8.3% → 0     32 → 0   0 B",
         ">Cancel",
     ] {
         assert!(shown.contains(words), "{words}: {shown}");

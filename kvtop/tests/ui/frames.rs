@@ -5,7 +5,8 @@ use kvtop::app::App;
 use kvtop::event::Event;
 use kvtop::keymap::{Action, BINDINGS};
 use kvtop::view::theme::{Palette, Theme};
-use ratatui::style::{Color, Modifier};
+use ratatui_core::style::{Color, Modifier};
+use std::sync::LazyLock;
 
 const SIZES: [(u16, u16); 6] = [(120, 40), (80, 24), (60, 15), (40, 10), (20, 5), (10, 1)];
 
@@ -19,7 +20,9 @@ fn scenes() -> Vec<(&'static str, App)> {
     ]
 }
 
-/// The same clusters in the other views.
+/// The same clusters in the other views. Built once, because several tests draw them.
+static VIEWS: LazyLock<Vec<(String, App)>> = LazyLock::new(views);
+
 fn views() -> Vec<(String, App)> {
     let scenes = [
         ("healthy-3", followed_closely(&Scene::new(3, &[]), 75), "n2"),
@@ -101,7 +104,7 @@ fn every_scene_at_every_size() {
 
 #[test]
 fn every_other_view_at_every_size() {
-    for (view, app) in views() {
+    for (view, app) in VIEWS.clone() {
         for (width, height) in SIZES {
             let frame = text(&draw(&app, &Theme::MONO, width, height));
             insta::assert_snapshot!(format!("{view}-{width}x{height}"), frame);
@@ -204,7 +207,7 @@ fn a_selected_node_the_help_and_ascii() {
 #[test]
 fn colour_adds_nothing() {
     let scenes = scenes().into_iter().map(|(scene, app)| (scene.to_owned(), app));
-    for (scene, app) in scenes.chain(views()) {
+    for (scene, app) in scenes.chain(VIEWS.clone()) {
         for (width, height) in SIZES {
             let mono = draw(&app, &Theme::MONO, width, height);
             for palette in [Palette::Ansi16, Palette::Indexed, Palette::Rgb] {

@@ -10,8 +10,8 @@ use kvtop::view::theme::{Background, Palette, Theme};
 use proptest::prelude::*;
 use proto::v1::RemoveNode;
 use proto::v1::change::Change as Wanted;
-use ratatui::buffer::Buffer;
-use ratatui::layout::Rect;
+use ratatui_core::buffer::Buffer;
+use ratatui_core::layout::Rect;
 use unicode_width::UnicodeWidthStr;
 
 #[derive(Clone, Debug)]
@@ -255,10 +255,10 @@ proptest! {
         for screen in screens {
             app.screen = screen;
             for (width, height) in [(width, height), (80, 24), (120, 40), (60, 15), (40, 10)] {
-                text(&draw(&app, &Theme::MONO, width, height));
+                draw(&app, &Theme::MONO, width, height);
             }
             let hues = Theme { palette: Palette::Indexed, ..Theme::MONO };
-            text(&draw(&app, &hues, 120, 40));
+            draw(&app, &hues, 120, 40);
         }
         prop_assert_eq!(app.selected.is_some(), app.selected_row().is_some());
     }

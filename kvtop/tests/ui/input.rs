@@ -7,8 +7,8 @@ use kvtop::event::{Event, Target};
 use kvtop::keymap::Action;
 use kvtop::state::Sort;
 use kvtop::view::{self, theme::Theme};
-use ratatui::buffer::Buffer;
-use ratatui::layout::Rect;
+use ratatui_core::buffer::Buffer;
+use ratatui_core::layout::Rect;
 
 fn types(app: &mut App, keys: &str) {
     for c in keys.chars() {

@@ -9,3 +9,4 @@ mod fuzz;
 mod input;
 mod live;
 mod recording;
+mod session;

@@ -1,11 +1,15 @@
 //! Addresses where there is no node, or something that behaves like none.
 
 use std::io::{Read, Write};
+use std::sync::LazyLock;
 use std::time::Duration;
 use tokio::net::TcpSocket;
 
-/// An address where nothing listens: port 1 is reserved.
-pub(crate) const NOWHERE: &str = "127.0.0.1:1";
+/// An address that refuses connections. This process holds the port, so nothing else can listen there.
+pub(crate) fn nowhere() -> &'static str {
+    static PORT: LazyLock<(TcpSocket, String)> = LazyLock::new(held_port);
+    &PORT.1
+}
 
 /// What a server says first: settings, all as usual.
 const SETTINGS: &[u8] = &[0, 0, 0, 4, 0, 0, 0, 0, 0];

@@ -1,0 +1,99 @@
+//! Runs kvtop in a pseudo-terminal.
+
+use pty_process::Size;
+use pty_process::blocking::{Command, Pty, open};
+use rustix::process::{Pid, Signal, kill_process};
+use std::io::{Read, Write};
+use std::process::Child;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
+use std::time::{Duration, Instant};
+
+const WAIT_MAX: Duration = Duration::from_secs(30);
+
+/// A running kvtop, which is killed if the test fails.
+pub(crate) struct Session {
+    child: Child,
+    terminal: Arc<Pty>,
+    initial_settings: String,
+    chunks: Receiver<Vec<u8>>,
+    output: Vec<u8>,
+}
+
+impl Session {
+    pub(crate) fn start(endpoint: &str, variables: &[(&str, &str)]) -> Self {
+        let (terminal, device) = open().expect("a pseudo-terminal");
+        terminal.resize(Size::new(24, 80)).expect("the terminal can be resized");
+        let initial_settings = settings(&terminal);
+        let child = Command::new(env!("CARGO_BIN_EXE_kvtop"))
+            .args(["--endpoint", endpoint])
+            .env_clear()
+            .envs([("LANG", "C.UTF-8"), ("TERM", "xterm-256color")])
+            .envs(variables.iter().copied())
+            .spawn(device)
+            .expect("kvtop starts");
+        let (terminal, (sender, chunks)) = (Arc::new(terminal), channel());
+        let reader = Arc::clone(&terminal);
+        std::thread::spawn(move || {
+            let mut chunk = [0; 4096];
+            while let Ok(length @ 1..) = (&*reader).read(&mut chunk) {
+                let _ = sender.send(chunk[..length].to_vec());
+            }
+        });
+        Self { child, terminal, initial_settings, chunks, output: Vec::new() }
+    }
+
+    /// Waits until kvtop has written `text`.
+    pub(crate) fn shows(mut self, text: &str) -> Self {
+        let deadline = Instant::now() + WAIT_MAX;
+        while !self.output().contains(text) {
+            assert!(self.receive(deadline).is_ok(), "{text:?} not in {:?}", self.output());
+        }
+        self
+    }
+
+    pub(crate) fn types(self, keys: &str) -> Self {
+        (&*self.terminal).write_all(keys.as_bytes()).expect("the terminal accepts input");
+        self
+    }
+
+    pub(crate) fn signal(self, signal: Signal) -> Self {
+        kill_process(Pid::from_child(&self.child), signal).expect("kvtop is running");
+        self
+    }
+
+    /// Waits for kvtop to exit with `code`, checks that it restored the terminal settings, and
+    /// returns all of its output.
+    pub(crate) fn exits(mut self, code: i32) -> String {
+        let deadline = Instant::now() + WAIT_MAX;
+        let end = std::iter::repeat_with(|| self.receive(deadline)).find_map(Result::err);
+        assert_eq!(end, Some(RecvTimeoutError::Disconnected), "no exit: {:?}", self.output());
+        let status = self.child.wait().expect("kvtop exits");
+        assert_eq!(status.code(), Some(code), "{:?}", self.output());
+        assert_eq!(settings(&self.terminal), self.initial_settings);
+        self.output()
+    }
+
+    fn receive(&mut self, deadline: Instant) -> Result<(), RecvTimeoutError> {
+        let left = deadline.checked_duration_since(Instant::now());
+        let chunk = self.chunks.recv_timeout(left.ok_or(RecvTimeoutError::Timeout)?)?;
+        self.output.extend(chunk);
+        Ok(())
+    }
+
+    fn output(&self) -> String {
+        String::from_utf8_lossy(&self.output).into_owned()
+    }
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+/// The terminal modes and control characters, in a comparable form.
+fn settings(terminal: &Pty) -> String {
+    format!("{:?}", rustix::termios::tcgetattr(terminal).expect("the terminal has settings"))
+}
