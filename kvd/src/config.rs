@@ -615,22 +615,11 @@ impl FromStr for Cycle {
         if matches!(text, "off" | "0") {
             return Ok(Self(None));
         }
-        let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
-        let (number, unit) = text.split_at(digits);
-        let factor = match unit {
-            "s" => Some(1),
-            "m" => Some(60),
-            "h" => Some(3600),
-            "d" => Some(24 * 3600),
-            _ => None,
-        };
-        let number = number.parse::<u32>().ok().filter(|number| (1..=36_500).contains(number));
-        match number.zip(factor) {
-            Some((number, factor)) => {
-                Ok(Self(Some(Duration::from_secs(u64::from(number) * factor))))
-            }
+        let allowed = Duration::from_secs(1)..=Duration::from_secs(36_500 * 86_400);
+        match proto::duration::parse(text).filter(|interval| allowed.contains(interval)) {
+            Some(interval) => Ok(Self(Some(interval))),
             None => {
-                Err(format!("{text:?} is not a time of up to 36500d, such as 12h or 7d, or off"))
+                Err(format!("{text:?} is not a time from 1s to 36500d, such as 12h or 7d, or off"))
             }
         }
     }
@@ -710,8 +699,9 @@ mod tests {
         {
             assert_eq!(seconds(text), Some(Some(expected)), "{text}");
         }
+        assert_eq!([seconds("1.5h"), seconds("1h30m")], [Some(Some(5_400)); 2]);
         assert_eq!([seconds("off"), seconds("0")], [Some(None), Some(None)]);
-        for bad in ["", "7", "d", "0d", "-1d", "1.5h", "36501d", "1w", "99999999999d"] {
+        for bad in ["", "7", "d", "0d", "-1d", "500ms", "36501d", "1w", "99999999999d"] {
             assert_eq!(seconds(bad), None, "{bad}");
         }
         assert_eq!(Cycle::default(), "7d".parse().unwrap());

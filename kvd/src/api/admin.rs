@@ -295,7 +295,7 @@ impl Admin for AdminService {
 
     async fn apply_plan(&self, request: Request<ApplyPlanRequest>) -> Result<Response<Op>, Status> {
         let asked = request.get_ref();
-        let digest: String = asked.digest.iter().map(|byte| format!("{byte:02x}")).collect();
+        let digest = proto::format::hex(&asked.digest);
         let on = format!("plan {digest} {} by {}", asked.op_id, asked.by);
         let act =
             |daemon: Arc<Daemon>, asked| async move { plans::apply(&daemon.planner, asked).await };

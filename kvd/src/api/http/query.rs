@@ -3,9 +3,10 @@
 
 use bytes::Bytes;
 use kvd_net::errors::{self, Failure};
+use proto::duration;
+use proto::format::from_hex;
 use std::collections::BTreeMap;
 use std::str::FromStr;
-use std::time::Duration;
 
 /// What a path below `/v1/kv/` names.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -87,11 +88,7 @@ impl Parameters {
     pub(super) fn timeout_ms(&self) -> Result<u32, Failure> {
         let Some(text) = self.text("timeout")? else { return Ok(0) };
         let wanted = || not_allowed("timeout", "a time such as 500ms or 2s");
-        let time = match text.strip_suffix("ms") {
-            Some(ms) => ms.parse().ok().map(Duration::from_millis),
-            None => text.strip_suffix('s').and_then(|s| s.parse().ok()).map(Duration::from_secs),
-        };
-        let ms = u32::try_from(time.ok_or_else(wanted)?.as_millis()).unwrap_or(u32::MAX);
+        let ms = u32::try_from(duration::parse_ms(text).ok_or_else(wanted)?).unwrap_or(u32::MAX);
         if ms == 0 { Err(wanted()) } else { Ok(ms) }
     }
 }
@@ -106,10 +103,8 @@ fn decoded(text: &str, what: &str) -> Result<Vec<u8>, Failure> {
     let mut rest = text.as_bytes();
     while let Some((first, after)) = rest.split_first() {
         rest = match (first, after) {
-            (b'%', [high, low, after @ ..])
-                if let (Some(high), Some(low)) = (hex(*high), hex(*low)) =>
-            {
-                bytes.push(high << 4 | low);
+            (b'%', [high, low, after @ ..]) if let Some(byte) = from_hex(&[*high, *low]) => {
+                bytes.extend(byte);
                 after
             }
             (b'%', _) => {
@@ -124,10 +119,6 @@ fn decoded(text: &str, what: &str) -> Result<Vec<u8>, Failure> {
         };
     }
     Ok(bytes)
-}
-
-fn hex(digit: u8) -> Option<u8> {
-    char::from(digit).to_digit(16).map(|digit| digit as u8)
 }
 
 #[cfg(test)]
@@ -158,11 +149,12 @@ mod tests {
         assert_eq!(all.flag("strict").unwrap(), Some(true));
         assert_eq!(all.bytes("prefix"), "a b+");
         assert_eq!(of("timeout=2s").unwrap().timeout_ms().unwrap(), 2000);
+        assert_eq!(of("timeout=1m30s").unwrap().timeout_ms().unwrap(), 90_000);
         assert!(of("").unwrap().number::<u32>("r").unwrap().is_none());
         for refused in ["R=2", "r=1&r=2", "prefix=%g0"] {
             assert!(of(refused).is_err(), "{refused}");
         }
-        for refused in ["timeout=", "timeout=5", "timeout=0s", "timeout=-1s", "timeout=1m"] {
+        for refused in ["timeout=", "timeout=5", "timeout=0s", "timeout=-1s", "timeout=1w"] {
             assert!(of(refused).unwrap().timeout_ms().is_err(), "{refused}");
         }
         assert!(of("r=-1").unwrap().number::<u32>("r").is_err());

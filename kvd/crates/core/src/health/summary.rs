@@ -187,14 +187,7 @@ fn next(members: &Members) -> String {
 
 /// `850ms`, `12s`, `3m12s`, `2h05m`, `4d03h`.
 pub fn duration(ms: u64) -> String {
-    let s = ms / 1000;
-    match s {
-        0 => format!("{ms}ms"),
-        1..60 => format!("{s}s"),
-        60..3600 => format!("{}m{:02}s", s / 60, s % 60),
-        3600..86_400 => format!("{}h{:02}m", s / 3600, s / 60 % 60),
-        _ => format!("{}d{:02}h", s / 86_400, s / 3600 % 24),
-    }
+    proto_base::duration::format(std::time::Duration::from_millis(ms))
 }
 
 #[cfg(test)]

@@ -30,8 +30,7 @@ pub fn note_of(bytes: &[u8]) -> Note {
 
 /// The name of the operation that made this layout.
 pub fn name_of(id: LayoutId) -> String {
-    let hex: String = id.to_bytes()[..4].iter().map(|byte| format!("{byte:02x}")).collect();
-    format!("op-{hex}")
+    format!("op-{}", proto::format::hex(&id.to_bytes()[..4]))
 }
 
 /// What is known of the operation of this name, or of its caller's name for it.

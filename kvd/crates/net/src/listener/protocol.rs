@@ -135,7 +135,7 @@ pub fn json_answer(status: u16, document: &Value) -> Response<Body> {
 
 /// What to send again with a write whose outcome is not known.
 fn repeats(failure: &ErrorDetail) -> [(HeaderName, String); 2] {
-    let id: String = failure.request_id.iter().map(|byte| format!("{byte:02x}")).collect();
+    let id = proto::format::hex(&failure.request_id);
     [(CONTEXT, context::to_text(&failure.context)), (REQUEST_ID, id)]
 }
 
