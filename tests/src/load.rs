@@ -453,7 +453,7 @@ fn key_name(key: usize) -> String {
 /// Names a context: the end of its seal.
 fn name_of(context: &Bytes) -> String {
     let seal = &context[context.len().saturating_sub(8)..];
-    seal.iter().map(|byte| format!("{byte:02x}")).collect()
+    proto::format::hex(seal)
 }
 
 /// The bytes that are put for the value of this name. Half of the values cannot be compressed, so that nodes keep

@@ -162,7 +162,7 @@ async fn by_http(connection: &mut Connection, request: &Request) -> Result<Reply
     }
     r.into_iter().for_each(|r| path += &format!("r={r}"));
     let (context, id) = written.map_or_else(Default::default, |(context, id)| {
-        let id: String = id.iter().map(|byte| format!("{byte:02x}")).collect();
+        let id = proto::format::hex(id);
         (context::to_text(context), id)
     });
     let headers = [("kvd-context", &context[..]), ("kvd-request-id", &id[..])];

@@ -141,7 +141,7 @@ fn a_collector_is_told_of_the_node_that_was_asked_and_of_replicas_under_it() {
     });
     put(&cluster, "not-recorded", "00");
     put(&cluster, "recorded", "01");
-    let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+    let hex = proto::format::hex;
     let (asked, spans) =
         eventually("both other replicas are told of, under the node asked", || {
             let spans = told.lock().unwrap().clone();

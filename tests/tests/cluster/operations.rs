@@ -133,7 +133,7 @@ fn what_is_said_to_be_typed_runs_as_it_stands() {
     refused("keyspaces create strict --n 1", 4, 1);
 
     for key in [&b"plain"[..], b"it's; a $key", b"-\n"] {
-        let hex: String = key.iter().map(|byte| format!("{byte:02x}")).collect();
+        let hex = proto::format::hex(key);
         let key = format!("-k logs --key-hex {hex}");
         let siblings = || ["a", "b"].map(|value| done(&format!("put {key} {value} --blind")));
         siblings();

@@ -40,7 +40,7 @@ fn make_tree(dir: &Path, files: usize) -> BTreeMap<String, Vec<u8>> {
 }
 
 fn hash(bytes: &[u8]) -> String {
-    Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect()
+    proto::format::hex(&Sha256::digest(bytes))
 }
 
 #[test]

@@ -94,7 +94,7 @@ struct Sequence<'a> {
 
 impl<'a> Sequence<'a> {
     fn new(spec: &'a Spec, keyspace: &'a Keyspace, clients: &'a mut Clients) -> Self {
-        let group: String = random_bytes(8).iter().map(|byte| format!("{byte:02x}")).collect();
+        let group = proto::format::hex(&random_bytes(8));
         let key = |key| Key {
             states: vec![State::new(now_ms())],
             contexts: Vec::new(),

@@ -60,7 +60,7 @@ impl Client {
         body: &str,
     ) -> Exchange {
         std::thread::sleep(THINK_TIME);
-        let id: String = random_bytes(16).iter().map(|byte| format!("{byte:02x}")).collect();
+        let id = proto::format::hex(&random_bytes(16));
         let headers = [headers, &[("kvd-request-id", &id)]].concat();
         let (path, sent_ms) = (format!("/v1/kv/{path}"), now_ms());
         let answer = ask(&self.address, (method, &path), &headers, body.as_bytes());
