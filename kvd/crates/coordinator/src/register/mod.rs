@@ -1,9 +1,9 @@
 //! Requests of linearizable keyspaces. One replica of a key, the first that is up, sees to all of them, one at a
 //! time: so they do not get in each other's way. Who takes over when it is gone needs nobody's leave.
 
-mod write;
+mod change;
 
-pub use write::{Write, union_of_contexts};
+pub use change::{Write, union_of_contexts};
 
 use super::value;
 use bytes::Bytes;
@@ -235,7 +235,7 @@ pub async fn get(
     let cluster = node.cluster()?;
     let keyspace = cluster.keyspace(&request.keyspace)?;
     let key = Key::new(keyspace.id(), request.key).map_err(|error| errors::key(&error))?;
-    let wanted = write::quorum(keyspace, "R", request.r)?;
+    let wanted = change::quorum(keyspace, "R", request.r)?;
     let (register, holders) = read(node, &cluster, (&key, wanted), (started, until)).await?;
     let mut siblings = Vec::from_iter(sibling(&cluster, &key, &register));
     if let (Some(shown), Some(record), false) =

@@ -1,6 +1,6 @@
 //! How long a scan keeps reading before it returns a partial page with a cursor.
 
-use super::found::{Found, Heard};
+use super::page::{Found, Heard};
 use kvd_runtime::clock;
 use std::time::Instant;
 

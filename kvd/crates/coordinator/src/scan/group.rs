@@ -1,9 +1,9 @@
 //! A part of one group, in the order of its keys: read from R replicas, and where they do not have the same,
 //! key by key as by a get.
 
-use super::ask::{Asked, DAMAGED, Part, Said, ask, ask_replicas, is_damaged};
 use super::budget::Budget;
-use super::found::{Found, Heard};
+use super::page::{Found, Heard};
+use super::replica::{Asked, DAMAGED, Part, Said, ask, ask_replicas, is_damaged};
 use super::{Scans, divergent, rank_of};
 use bytes::Bytes;
 use kvd_cluster::membership::exchange::catch_up;

@@ -1,17 +1,16 @@
 //! One page of a keyspace: of all of it, or of one group in the order of its keys.
 
-mod ask;
 mod budget;
 mod divergent;
-mod found;
 mod group;
-mod walk;
+mod page;
+mod replica;
+mod scanner;
 
-pub use ask::scan_here;
+pub use replica::scan_here;
 
 use super::value;
 use bytes::Bytes;
-use found::{Found, Heard};
 use group::Group;
 use kvd_cluster::node::peer::Peer;
 use kvd_cluster::node::{Cluster, Node, deadline};
@@ -23,13 +22,14 @@ use kvd_core::quorum::route::Rank;
 use kvd_core::quorum::scan::{Order, Place, Range};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
+use page::{Found, Heard};
 use proto::token::Token;
 use proto::v1::{ScanReply, ScanRequest};
+use scanner::Walk;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 use tokio::sync::Semaphore;
-use walk::Walk;
 
 const LIMIT_DEFAULT: u32 = 256;
 const LIMIT_MAX: u32 = 1024;

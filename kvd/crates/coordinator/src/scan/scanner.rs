@@ -1,9 +1,9 @@
 //! A walk over a keyspace in the order of its tokens: partition by partition, each asked of R of its
 //! replicas.
 
-use super::ask::{Asked, DAMAGED, Part, Said, ask, ask_replicas, is_damaged};
 use super::budget::Budget;
-use super::found::{Found, Heard};
+use super::page::{Found, Heard};
+use super::replica::{Asked, DAMAGED, Part, Said, ask, ask_replicas, is_damaged};
 use super::{Scans, divergent, rank_of};
 use bytes::Bytes;
 use kvd_cluster::node::Cluster;
