@@ -1,6 +1,6 @@
 //! How long a scan keeps reading before it returns a partial page with a cursor.
 
-use super::page::{Found, Heard};
+use super::page::{PageBuilder, Responses};
 use kvd_runtime::clock;
 use std::time::Instant;
 
@@ -20,8 +20,8 @@ impl Budget {
     }
 
     /// Whether the page must be returned now.
-    pub(super) fn is_spent(self, found: &Found) -> bool {
-        clock::now() >= if found.keys.is_empty() { self.end } else { self.half }
+    pub(super) fn is_spent(self, page: &PageBuilder) -> bool {
+        clock::now() >= if page.keys.is_empty() { self.end } else { self.half }
     }
 
     pub(super) fn is_overtime(self) -> bool {
@@ -32,9 +32,9 @@ impl Budget {
     /// its quorum is discarded, and the next page repeats it with a full deadline.
     pub(super) async fn overtime<T, E>(
         self,
-        round: impl Future<Output = Result<(T, Heard), E>>,
-    ) -> Option<(T, Heard)> {
+        round: impl Future<Output = Result<(T, Responses), E>>,
+    ) -> Option<(T, Responses)> {
         let outcome = tokio::time::timeout_at(self.end.into(), round).await;
-        outcome.ok()?.ok().filter(|(_, heard)| heard.complete)
+        outcome.ok()?.ok().filter(|(_, responses)| responses.complete)
     }
 }

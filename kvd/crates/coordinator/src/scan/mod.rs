@@ -1,8 +1,7 @@
-//! One page of a keyspace: of all of it, or of one group in the order of its keys.
+//! Scans one page of a keyspace in token order, or of a key group in key order.
 
 mod budget;
 mod divergent;
-mod group;
 mod page;
 mod replica;
 mod scanner;
@@ -11,21 +10,17 @@ pub use replica::scan_here;
 
 use super::value;
 use bytes::Bytes;
-use group::Group;
-use kvd_cluster::node::peer::Peer;
 use kvd_cluster::node::{Cluster, Node, deadline};
-use kvd_cluster::replica::selection::rank;
-use kvd_core::id::Uid;
 use kvd_core::key::{Key, group};
 use kvd_core::placement::layout::Keyspace;
-use kvd_core::quorum::route::Rank;
 use kvd_core::quorum::scan::{Order, Place, Range};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
-use page::{Found, Heard};
+use page::{PageBuilder, Responses};
 use proto::token::Token;
 use proto::v1::{ScanReply, ScanRequest};
-use scanner::Walk;
+use replica::Selection;
+use scanner::Scanner;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
@@ -65,7 +60,7 @@ impl Scans {
         request: ScanRequest,
         started: Instant,
     ) -> Result<ScanReply, Failure> {
-        let outcome = page(self, request, started).await.map_err(errors::of_a_read);
+        let outcome = scan_page(self, request, started).await.map_err(errors::of_a_read);
         if let Err(failure) = &outcome {
             self.node.stats.count_failure(failure);
         }
@@ -73,7 +68,7 @@ impl Scans {
     }
 }
 
-async fn page(
+async fn scan_page(
     scans: &Arc<Scans>,
     request: ScanRequest,
     started: Instant,
@@ -85,7 +80,7 @@ async fn page(
     let node = Arc::clone(&scans.node);
     let cluster = node.cluster()?;
     let keyspace = cluster.keyspace(&request.keyspace)?.clone();
-    let found = Found {
+    let page = PageBuilder {
         keyspace: keyspace.id(),
         limit: match request.limit {
             0 => LIMIT_DEFAULT,
@@ -98,51 +93,36 @@ async fn page(
         bytes: 0,
         is_full: false,
     };
-    let heard = Heard::default();
     let cursor = parse_cursor(&request.cursor)?;
-    let (scans, require_complete) = (Arc::clone(scans), request.require_complete);
-    let (found, cluster, heard, next) = match range(&keyspace, &request, cursor.as_ref())? {
-        Some((place, range)) => {
-            let keyspace = keyspace.clone();
-            let mut group = Group {
-                scans,
-                cluster,
-                keyspace,
-                place,
-                range,
-                deadline,
-                found,
-                heard,
-                require_complete,
-            };
-            let next = group.run().await?;
-            (group.found, group.cluster, group.heard, next)
-        }
+    let (selection, from, end) = match group_range(&keyspace, &request, cursor.as_ref())? {
+        Some((token, range)) => (Selection::Group(range), (token, Bytes::new()), token),
         None => {
-            let (first, last) = partitions(&cluster, request.partition)?;
-            let mut walk = Walk {
-                from: cursor.unwrap_or((first, Bytes::new())),
-                scans,
-                prefix: request.prefix,
-                deadline,
-                found,
-                heard,
-                nothing: BTreeMap::new(),
-                require_complete,
-                keyspace: keyspace.clone(),
-                cluster,
-            };
-            let next = walk.run(last).await?;
-            (walk.found, walk.cluster, walk.heard, next)
+            let (first, last) = token_range(&cluster, request.partition)?;
+            (Selection::Prefix(request.prefix), cursor.unwrap_or((first, Bytes::new())), last)
         }
     };
-    let bytes = found.bytes;
-    let reply = move || found.reply((&node, &cluster, &keyspace), &heard, next);
+    let mut scanner = Scanner {
+        scans: Arc::clone(scans),
+        cluster,
+        keyspace,
+        selection,
+        from,
+        end,
+        deadline,
+        require_complete: request.require_complete,
+        page,
+        responses: Responses::default(),
+        empty_ranges: BTreeMap::new(),
+    };
+    let next = scanner.run().await?;
+    let Scanner { cluster, keyspace, page, responses, .. } = scanner;
+    let bytes = page.bytes;
+    let reply = move || page.reply((&node, &cluster, &keyspace), &responses, next);
     value::within(deadline, bytes, reply).await?
 }
 
-/// The token that a walk begins with, and the partition it ends with.
-fn partitions(cluster: &Cluster, only: Option<u32>) -> Result<(Token, u32), Failure> {
+/// The first and the last token of one partition, or else of the whole ring.
+fn token_range(cluster: &Cluster, only: Option<u32>) -> Result<(Token, Token), Failure> {
     let bits = cluster.layout.partition_bits();
     let last = (1 << bits) - 1;
     match only {
@@ -150,17 +130,17 @@ fn partitions(cluster: &Cluster, only: Option<u32>) -> Result<(Token, u32), Fail
             let why = format!("partitions are 0 to {last}, not {partition}");
             Err(errors::argument("there is no such partition", why))
         }
-        Some(partition) => Ok((Token::range(partition, bits).0, partition)),
-        None => Ok((Token(0), last)),
+        Some(partition) => Ok(Token::range(partition, bits)),
+        None => Ok((Token(0), Token(u128::MAX))),
     }
 }
 
-/// The part of a group that is asked for, and where it lies; `None`: it is asked for all groups.
-fn range(
+/// The token and the requested range of a key group, or `None` if the scan is not limited to one group.
+fn group_range(
     keyspace: &Keyspace,
     request: &ScanRequest,
     cursor: Option<&Place>,
-) -> Result<Option<(Key, Range)>, Failure> {
+) -> Result<Option<(Token, Range)>, Failure> {
     let order = if request.reverse { Order::Descending } else { Order::Ascending };
     let ends = (&request.from[..], &request.to[..]);
     let Some(range) = Range::of(keyspace.id(), &request.prefix, ends, order) else {
@@ -179,12 +159,7 @@ fn range(
         }
         None => range,
     };
-    Ok(Some((place, range)))
-}
-
-/// How good it is to ask a node for a page.
-fn rank_of(scans: &Scans, cluster: &Cluster) -> impl Fn(Uid) -> Rank {
-    move |uid| rank(&scans.node, cluster, uid, Peer::read_us)
+    Ok(Some((place.token(), range)))
 }
 
 fn parse_cursor(cursor: &Bytes) -> Result<Option<Place>, Failure> {

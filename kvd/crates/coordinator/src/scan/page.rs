@@ -1,4 +1,4 @@
-//! What a page has found so far, and the page as the client gets it.
+//! Collects the keys of a scan page and builds the reply.
 
 use super::super::{register, response, value};
 use super::LIMIT_MAX;
@@ -22,8 +22,8 @@ const PAGE_BYTES: usize = 3 * 1024 * 1024;
 /// What an item takes in a page besides itself: its tag and its length.
 const ITEM_HEAD_BYTES: usize = 6;
 
-/// Keys with live values.
-pub(super) struct Found {
+/// The keys with live values that a scan has collected.
+pub(super) struct PageBuilder {
     pub(super) keyspace: KeyspaceId,
     /// Keys that there is room for.
     pub(super) limit: usize,
@@ -37,34 +37,34 @@ pub(super) struct Found {
     pub(super) is_full: bool,
 }
 
-/// Who had a part in a page.
-pub(super) struct Heard {
-    /// Who did not answer, and why.
+/// The completeness of the replica responses for a page.
+pub(super) struct Responses {
+    /// The replicas that failed, with their errors.
     pub(super) missing: BTreeMap<Uid, String>,
     pub(super) complete: bool,
 }
 
-impl Default for Heard {
+impl Default for Responses {
     fn default() -> Self {
         Self { missing: BTreeMap::new(), complete: true }
     }
 }
 
-impl Heard {
+impl Responses {
     /// Adds the outcome of another round.
     pub(super) fn add(&mut self, round: Self) {
         self.missing.extend(round.missing);
         self.complete &= round.complete;
     }
 
-    /// Why each of those who did not answer did not.
+    /// One message for each replica that failed.
     pub(super) fn reasons(&self, cluster: &Cluster) -> Vec<String> {
         let why = |(uid, why): (&Uid, &String)| format!("{} {why}", cluster.name_of(*uid));
         self.missing.iter().map(why).collect()
     }
 }
 
-impl Found {
+impl PageBuilder {
     /// Keys that there is still room for.
     pub(super) fn room(&self) -> usize {
         self.limit - self.keys.len()
@@ -107,7 +107,7 @@ impl Found {
     pub(super) fn reply(
         mut self,
         (node, cluster, keyspace): (&Node, &Cluster, &Keyspace),
-        heard: &Heard,
+        responses: &Responses,
         next: Option<Place>,
     ) -> Result<ScanReply, Failure> {
         let keys = std::mem::take(&mut self.keys);
@@ -132,12 +132,12 @@ impl Found {
         let items = keys.into_iter().filter_map(item).collect::<Result<_, _>>()?;
         let (items, cut) = self.fitting(items);
         let cursor = |(token, key): Place| [&token.to_bytes()[..], &key[..]].concat().into();
-        let mut missing = cluster.names_of(heard.missing.keys());
+        let mut missing = cluster.names_of(responses.missing.keys());
         missing.sort(); // uids are random
         Ok(ScanReply {
             items,
             next: cut.or(next).map(cursor).unwrap_or_default(),
-            complete: heard.complete,
+            complete: responses.complete,
             missing,
         })
     }

@@ -1,8 +1,7 @@
-//! Pages of one node's own copies: made here, and asked of a peer.
+//! Reads a page of one replica's records, locally or from a peer.
 
 use super::{LIMIT_MAX, Scans};
 use bytes::Bytes;
-use futures_util::stream::{FuturesUnordered, StreamExt};
 use kvd_cluster::node::Cluster;
 use kvd_cluster::node::lane::{CallError, Lane};
 use kvd_cluster::node::wire::layout_id;
@@ -11,7 +10,7 @@ use kvd_cluster::store_errors::store_failure;
 use kvd_core::id::{KeyspaceId, LayoutId, Uid};
 use kvd_core::key::Key;
 use kvd_core::placement::history::Coverage;
-use kvd_core::quorum::pages::{Copied, Pages};
+use kvd_core::quorum::pages::Copied;
 use kvd_core::quorum::scan::{Order, Page, Place, Range};
 use kvd_core::version::object::{Object, Outline};
 use kvd_net::errors::{self, Failure};
@@ -19,46 +18,42 @@ use kvd_runtime::clock;
 use kvd_storage::StoreError;
 use proto::token::Token;
 use proto::v1::{KeyRange, ScanAnswer, ScanCall, ScanEntry, answer, call};
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// What is damaged in a replica's page is healed first, if that takes no longer.
 const HEAL_PATIENCE: Duration = Duration::from_millis(500);
 
-/// Why a replica's page does not count.
-pub(super) const DAMAGED: &str = "has damaged copies";
-
-/// Which copies a page is to have: from after a place on, through a token.
+/// A request for the records after a position, up to and including a token.
 #[derive(Clone, Debug)]
-pub(super) struct Asked {
+pub(super) struct PageRequest {
     pub(super) keyspace: KeyspaceId,
     pub(super) from: Place,
     pub(super) to: Token,
-    pub(super) part: Part,
-    /// The values come from elsewhere.
+    pub(super) selection: Selection,
+    /// Whether to omit the values, because another replica sends them.
     pub(super) outlines: bool,
     pub(super) limit: u32,
 }
 
-/// Which keys of those.
+/// The keys that a scan returns.
 #[derive(Clone, Debug)]
-pub(super) enum Part {
-    /// That begin so.
+pub(super) enum Selection {
+    /// The keys with this prefix.
     Prefix(Bytes),
-    /// Of the one group that has this token.
+    /// A range of one key group.
     Group(Range),
 }
 
-/// What a replica says: a page of its copies, and if that ends with what was asked for, through which token
-/// after it there is nothing either.
-pub(super) type Said = (Page<Copied>, Option<Token>);
+/// A page of records. If it reaches the end of the request, also the token through which the replica has no
+/// further records.
+pub(super) type PageResponse = (Page<Copied>, Option<Token>);
 
-impl Asked {
+impl PageRequest {
     fn to_wire(&self, under: LayoutId) -> ScanCall {
-        let (prefix, group) = match &self.part {
-            Part::Prefix(prefix) => (prefix.clone(), None),
-            Part::Group(Range { low, high, order }) => {
+        let (prefix, group) = match &self.selection {
+            Selection::Prefix(prefix) => (prefix.clone(), None),
+            Selection::Group(Range { low, high, order }) => {
                 let (low, high, reverse) = (low.clone(), high.clone(), *order == Order::Descending);
                 (Bytes::new(), Some(KeyRange { low, high, reverse }))
             }
@@ -82,15 +77,15 @@ impl Asked {
         let (Ok(from), Ok(to)) = (token(&ask.from_token), token(&ask.to_token)) else {
             return Err(errors::argument("the scan is not allowed", "a token has 16 bytes"));
         };
-        let part = match ask.group {
-            None => Part::Prefix(ask.prefix),
+        let selection = match ask.group {
+            None => Selection::Prefix(ask.prefix),
             Some(KeyRange { low, high, reverse }) => {
                 let order = if reverse { Order::Descending } else { Order::Ascending };
-                Part::Group(Range { low, high, order })
+                Selection::Group(Range { low, high, order })
             }
         };
         let (keyspace, from) = (KeyspaceId(ask.keyspace), (from, ask.after_key));
-        Ok(Self { keyspace, from, to, part, outlines: ask.outline, limit: ask.limit })
+        Ok(Self { keyspace, from, to, selection, outlines: ask.outline, limit: ask.limit })
     }
 }
 
@@ -102,10 +97,10 @@ pub async fn scan_here(
 ) -> Result<ScanAnswer, Failure> {
     let node = &scans.node;
     let under = layout_id(&ask.layout_id);
-    let asked = Asked::from_wire(ask)?;
-    let (keyspace, token) = (asked.keyspace, asked.from.0);
+    let request = PageRequest::from_wire(ask)?;
+    let (keyspace, token) = (request.keyspace, request.from.0);
     let had_vote = node.vote.is_given(); // before it is read
-    let read = local_page(scans, asked).await;
+    let read = local_page(scans, request).await;
     let (page, nothing_through) = read.map_err(|error| store_failure(&error))?;
     let mut is_sure = false;
     // After it is read: what was closed meanwhile may have been written to elsewhere.
@@ -144,32 +139,33 @@ pub async fn scan_here(
     })
 }
 
-/// Asks a replica, this node or another, as one of the layout `under`.
-pub(super) async fn ask(
+/// Reads a page from a replica of the layout `under`, which may be this node.
+pub(super) async fn read_page(
     scans: &Arc<Scans>,
     cluster: &Cluster,
     (on, under): (Uid, LayoutId),
-    asked: Asked,
+    request: PageRequest,
     until: Instant,
-) -> Result<Said, CallError> {
+) -> Result<PageResponse, CallError> {
     let node = &scans.node;
     if on == node.uid {
         if !node.vote.is_given() {
             return Err(CallError::NotSent("has no vote".into()));
         }
-        let (keyspace, token) = (asked.keyspace, asked.from.0);
-        let said = local_page(scans, asked).await;
+        let (keyspace, token) = (request.keyspace, request.from.0);
+        let response = local_page(scans, request).await;
         let now = node.cluster().map_err(CallError::Refused)?;
         if now.history.may_read(on, under, keyspace, token) != Coverage::Known {
             return Err(CallError::Refused(errors::replica_closed()));
         }
-        let (page, nothing) = said.map_err(|error| CallError::Refused(store_failure(&error)))?;
+        let (page, nothing) =
+            response.map_err(|error| CallError::Refused(store_failure(&error)))?;
         return Ok((page, nothing.filter(|_| is_read_everywhere(&now, under))));
     }
     let Some(peer) = cluster.peers.get(&on) else {
         return Err(CallError::NotSent("is no member".into()));
     };
-    match peer.call(call::Body::Scan(asked.to_wire(under)), 0, until).await? {
+    match peer.call(call::Body::Scan(request.to_wire(under)), 0, until).await? {
         answer::Body::Scan(ScanAnswer { no_vote: true, .. }) => {
             Err(CallError::Lost("has no vote".into()))
         }
@@ -178,55 +174,22 @@ pub(super) async fn ask(
     }
 }
 
-/// Asks `needed` replicas, others in place of those that fail, and in the end whoever has values that did not come
-/// from elsewhere. `ask` is told whether outlines do; `take` has what was said put into the pages, and says what is
-/// wrong with it. Returns who is missing, and why.
-pub(super) async fn ask_replicas<Answer, Stop>(
-    order: Vec<Uid>,
-    needed: usize,
-    pages: &mut Pages,
-    ask: impl Fn(Uid, bool) -> Answer,
-    mut take: impl FnMut(&mut Pages, Uid, Result<Said, CallError>) -> Result<Option<String>, Stop>,
-) -> Result<BTreeMap<Uid, String>, Stop>
-where
-    Answer: Future<Output = (Uid, Result<Said, CallError>)>,
-{
-    let (mut rest, mut missing) = (order.into_iter(), BTreeMap::new());
-    let first = rest.by_ref().take(needed).enumerate();
-    let mut answers: FuturesUnordered<_> = first.map(|(at, uid)| ask(uid, at > 0)).collect();
-    while let Some((uid, said)) = answers.next().await {
-        if let Some(why) = take(pages, uid, said)? {
-            missing.insert(uid, why);
-            answers.extend(rest.next().map(|uid| ask(uid, false)));
-        }
-        if answers.is_empty() {
-            answers.extend(pages.fill().into_iter().map(|uid| ask(uid, false)));
-        }
-    }
-    Ok(missing)
-}
-
-/// Whether a copy in a page is damaged.
-pub(super) fn is_damaged(page: &Page<Copied>) -> bool {
-    page.entries.iter().any(|(_, copy)| copy.is_partial())
-}
-
 /// Whether replicas by the layout `under` may be read as such in every partition.
 fn is_read_everywhere(cluster: &Cluster, under: LayoutId) -> bool {
     cluster.history.is_settled() && cluster.layout.id() == under
 }
 
-async fn local_page(scans: &Arc<Scans>, asked: Asked) -> Result<Said, StoreError> {
+async fn local_page(scans: &Arc<Scans>, request: PageRequest) -> Result<PageResponse, StoreError> {
     let store = scans.node.store.clone();
     let _place = scans.reading.acquire().await;
-    let Asked { keyspace, from, to, part, outlines, limit } = asked;
+    let PageRequest { keyspace, from, to, selection, outlines, limit } = request;
     let limit = limit.min(LIMIT_MAX) as usize;
     // Off the threads that serve requests: a page may touch thousands of cold records.
-    let walk = tokio::task::spawn_blocking(move || match part {
-        Part::Group(range) => {
+    let walk = tokio::task::spawn_blocking(move || match selection {
+        Selection::Group(range) => {
             Ok((store.scan_group(keyspace, (to, &range), outlines, limit)?, None))
         }
-        Part::Prefix(prefix) => {
+        Selection::Prefix(prefix) => {
             let page = match outlines {
                 true => store.scan_outlined(keyspace, &from, to, &prefix, limit)?,
                 false => store.scan(keyspace, &from, to, &prefix, limit)?.into(),
@@ -239,7 +202,7 @@ async fn local_page(scans: &Arc<Scans>, asked: Asked) -> Result<Said, StoreError
         }
     });
     let (mut page, nothing_through) = match walk.await {
-        Ok(said) => said?,
+        Ok(response) => response?,
         Err(_) => return Err(StoreError::Stopped("the scan was broken off".into())),
     };
     let partial = page.entries.iter_mut().filter(|(_, copy)| copy.is_partial());
@@ -257,7 +220,7 @@ async fn local_page(scans: &Arc<Scans>, asked: Asked) -> Result<Said, StoreError
     Ok((page, nothing_through))
 }
 
-fn parse_page(answer: ScanAnswer) -> Result<Said, CallError> {
+fn parse_page(answer: ScanAnswer) -> Result<PageResponse, CallError> {
     let bad = |error| CallError::Lost(format!("sent a copy that is {error}"));
     let entries = answer
         .entries

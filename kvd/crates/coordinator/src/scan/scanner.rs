@@ -1,16 +1,30 @@
-//! A walk over a keyspace in the order of its tokens: partition by partition, each asked of R of its
-//! replicas.
+//! The scan loop. Each round reads one page from R replicas of a partition and merges their results.
+//!
+//! A scan covers either partitions in token order, or one key group in key order:
+//!
+//! | | Partitions | Key group |
+//! |---|---|---|
+//! | fewer than R replicas respond | the page is marked incomplete | the same, but a strict keyspace fails |
+//! | a replica has corrupt copies | its page is merged and does not count toward R | its page is dropped |
+//! | a replica has a newer layout | it counts as missing | the round restarts under that layout |
+//! | the replicas disagree on a key | the merged copy is used, except for registers | the key is read with a get |
 
 use super::budget::Budget;
-use super::page::{Found, Heard};
-use super::replica::{Asked, DAMAGED, Part, Said, ask, ask_replicas, is_damaged};
-use super::{Scans, divergent, rank_of};
+use super::page::{PageBuilder, Responses};
+use super::replica::{PageRequest, PageResponse, Selection, read_page};
+use super::{Scans, divergent};
 use bytes::Bytes;
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use kvd_cluster::membership::exchange::catch_up;
 use kvd_cluster::node::Cluster;
 use kvd_cluster::node::lane::CallError;
+use kvd_cluster::node::peer::Peer;
+use kvd_cluster::replica::is_of_layout;
+use kvd_cluster::replica::selection::rank;
 use kvd_core::id::{LayoutId, Uid};
-use kvd_core::placement::layout::Keyspace;
-use kvd_core::placement::preference;
+use kvd_core::placement::history::Coverage;
+use kvd_core::placement::layout::{Keyspace, Mode};
+use kvd_core::placement::preference::{self, Parties};
 use kvd_core::quorum::pages::Pages;
 use kvd_core::quorum::route;
 use kvd_core::quorum::scan::{Nothing, Order, Page, Place, join};
@@ -18,118 +32,213 @@ use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
 use proto::token::Token;
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-pub(super) struct Walk {
+/// The delay before a round restarts if the layout exchange brought no change.
+const LAYOUT_RETRY_DELAY: Duration = Duration::from_millis(10);
+
+/// The state of one scan request.
+pub(super) struct Scanner {
     pub(super) scans: Arc<Scans>,
     pub(super) cluster: Arc<Cluster>,
     pub(super) keyspace: Keyspace,
-    pub(super) prefix: Bytes,
-    pub(super) deadline: Instant,
+    /// The keys to return. The range of a key group shrinks as the scan advances.
+    pub(super) selection: Selection,
+    /// The position that the next round starts after. For a key group it stays at the group's token.
     pub(super) from: Place,
-    pub(super) found: Found,
-    pub(super) heard: Heard,
+    /// The last token to scan.
+    pub(super) end: Token,
+    pub(super) deadline: Instant,
     pub(super) require_complete: bool,
-    /// Where replicas by this layout hold nothing of the keyspace: there they need not be asked.
-    pub(super) nothing: BTreeMap<Uid, (LayoutId, Nothing)>,
+    pub(super) page: PageBuilder,
+    pub(super) responses: Responses,
+    /// The token ranges that replicas reported as empty under a layout, which need no request.
+    pub(super) empty_ranges: BTreeMap<Uid, (LayoutId, Nothing)>,
 }
 
-impl Walk {
-    /// Walks until the page is full or the budget is spent; returns where to go on.
-    pub(super) async fn run(&mut self, last: u32) -> Result<Option<Place>, Failure> {
-        let bits = self.cluster.layout.partition_bits();
+/// The result of one round.
+enum Round {
+    Page(Page),
+    /// The given node knows a newer layout.
+    Stale(Uid),
+}
+
+impl Scanner {
+    /// Reads until the page is full or the budget is spent. Returns the cursor, or `None` at the end.
+    pub(super) async fn run(&mut self) -> Result<Option<Place>, Failure> {
         let budget = Budget::until(self.deadline);
-        let mut is_overtime = false;
+        let mut cursor = None;
         loop {
-            let partition = self.from.0.partition(bits);
-            let round = self.partition_page(partition, Token::range(partition, bits).1);
+            let is_overtime = cursor.is_some() && budget.is_overtime();
+            let round = self.round();
             let round = if is_overtime { budget.overtime(round).await } else { Some(round.await?) };
-            let Some((page, heard)) = round else { return Ok(Some(self.from.clone())) };
-            self.heard.add(heard);
-            let through = self.found.keep(page.entries).or(page.through);
-            self.from = match through {
-                Some(place) => place,
-                None if partition >= last => return Ok(None),
-                None => (Token::range(partition + 1, bits).0, Bytes::new()),
-            };
-            if self.found.is_full || budget.is_spent(&self.found) {
-                return Ok(Some(self.from.clone()));
+            let Some((round, responses)) = round else { return Ok(cursor) };
+            self.responses.add(responses);
+            match round {
+                Round::Page(page) => {
+                    let through = self.page.keep(page.entries).or(page.through);
+                    cursor = self.advance(through);
+                    if cursor.is_none() || self.page.is_full || budget.is_spent(&self.page) {
+                        return Ok(cursor);
+                    }
+                }
+                Round::Stale(_) if budget.is_overtime() => {
+                    return cursor.map(Some).ok_or_else(errors::layout_stale);
+                }
+                Round::Stale(node) => self.update_layout(node).await?,
             }
-            is_overtime = budget.is_overtime();
         }
     }
 
-    /// Asks R replicas of the partition, others in place of those that fail.
-    async fn partition_page(
-        &mut self,
-        partition: u32,
-        to: Token,
-    ) -> Result<(Page, Heard), Failure> {
+    /// Moves past `through`, or past the whole round if that is `None`. Returns the new cursor.
+    fn advance(&mut self, through: Option<Place>) -> Option<Place> {
+        if let Selection::Group(range) = &mut self.selection {
+            let (token, key) = through?;
+            *range = range.clone().after(&key);
+            return Some((token, key));
+        }
+        let (_, last) = self.round_tokens();
+        self.from =
+            through.or_else(|| (last < self.end).then(|| (Token(last.0 + 1), Bytes::new())))?;
+        Some(self.from.clone())
+    }
+
+    /// The first and the last token of the partition or key group that the next round reads.
+    fn round_tokens(&self) -> (Token, Token) {
         let bits = self.cluster.layout.partition_bits();
-        let (keyspace, token) = (self.keyspace.id(), Token::range(partition, bits).0);
-        let parties = preference::parties(&self.cluster.history, keyspace, token, None);
-        let Some(parties) = parties else { return Ok((Page::default(), Heard::default())) };
-        let under = parties.under;
-        let needed = usize::from(parties.r);
-        let rank = rank_of(&self.scans, &self.cluster);
-        let order = route::readers(&parties, self.keyspace.mode, parties.r, rank);
-        let (mut pages, mut nothing) = (Pages::new(keyspace, Order::Ascending), Vec::new());
-        let ask = |uid, outlines| self.ask(uid, (to, under), outlines);
-        let take = |pages: &mut Pages, uid, said: Result<Said, CallError>| {
-            let (page, nothing_through) = match said {
-                Ok(said) => said,
-                Err(error) => return Ok::<_, Infallible>(Some(error.text())),
-            };
-            let damaged = is_damaged(&page).then(|| DAMAGED.to_owned());
-            pages.take(uid, page);
-            let through = nothing_through.map(|through| Nothing { after: to, through });
-            nothing.extend(through.map(|it| (uid, (under, it))));
-            Ok(damaged)
-        };
-        let Ok(missing) = ask_replicas(order, needed, &mut pages, ask, take).await;
-        self.nothing.extend(nothing);
-        let pages = pages.into_whole();
-        // One with damaged copies is worth having, and no proof that anything is absent.
-        let is_whole = |page: &&Page| page.entries.iter().all(|(_, copy)| !copy.is_partial());
-        let whole = pages.iter().filter(is_whole).count();
-        let heard = Heard { missing, complete: whole >= needed };
-        if !heard.complete && self.require_complete {
-            let why = heard.reasons(&self.cluster);
-            return Err(errors::scan_unmet(partition, (whole, parties.r), &why));
+        match self.selection {
+            Selection::Prefix(_) => Token::range(self.from.0.partition(bits), bits),
+            Selection::Group(_) => (self.end, self.end),
         }
-        let mut joined = join(keyspace, pages, Order::Ascending);
-        if !heard.complete || !self.keyspace.is_linearizable() {
-            return Ok((joined.page, heard));
-        }
-        // The newest copy of a register may be a proposal that was never decided.
-        joined.truncate(keyspace, self.found.room(), self.found.now_ms);
-        let (node, name) = (&self.scans.node, &self.keyspace.name);
-        Ok((divergent::resolve(node, name, joined, self.deadline).await?, heard))
     }
 
-    fn ask(
-        &self,
-        on: Uid,
-        (to, under): (Token, LayoutId),
-        outlines: bool,
-    ) -> impl Future<Output = (Uid, Result<Said, CallError>)> + use<> {
-        let (scans, cluster) = (Arc::clone(&self.scans), Arc::clone(&self.cluster));
-        let part = Part::Prefix(self.prefix.clone());
-        let (keyspace, from, limit) =
-            (self.keyspace.id(), self.from.clone(), self.found.fetch_limit());
-        // Half of what is left, so that one which hangs leaves time for another.
-        let left = self.deadline.saturating_duration_since(clock::now());
-        let until = clock::now() + left / 2;
-        let known = self.nothing.get(&on).filter(|(by, _)| *by == under);
-        let has_nothing = known.is_some_and(|(_, nothing)| nothing.covers(&from, to));
-        async move {
-            if has_nothing {
-                return (on, Ok(Said::default()));
+    fn is_group(&self) -> bool {
+        matches!(self.selection, Selection::Group(_))
+    }
+
+    fn order(&self) -> Order {
+        match &self.selection {
+            Selection::Prefix(_) => Order::Ascending,
+            Selection::Group(range) => range.order,
+        }
+    }
+
+    async fn update_layout(&mut self, from: Uid) -> Result<(), Failure> {
+        catch_up(&self.scans.node, &self.cluster, Some(from)).await;
+        let now = self.scans.node.cluster()?;
+        if now.digest == self.cluster.digest {
+            // Another request is exchanging layouts with that node.
+            tokio::time::sleep(LAYOUT_RETRY_DELAY).await;
+        }
+        self.cluster = now;
+        Ok(())
+    }
+
+    async fn round(&mut self) -> Result<(Round, Responses), Failure> {
+        let (keyspace, (token, _)) = (self.keyspace.id(), self.round_tokens());
+        let parties = match preference::parties(&self.cluster.history, keyspace, token, None) {
+            Some(parties) => parties,
+            None if self.is_group() => return Err(errors::layout_stale()),
+            None => return Ok((Round::Page(Page::default()), Responses::default())),
+        };
+        let (pages, missing) = match self.read_replicas(&parties).await {
+            Ok(read) => read,
+            Err(replica) => return Ok((Round::Stale(replica), Responses::default())),
+        };
+        // A page with corrupt copies does not prove that a key is absent.
+        let is_intact = |page: &&Page| page.entries.iter().all(|(_, copy)| !copy.is_partial());
+        let intact = pages.iter().filter(is_intact).count();
+        let responses = Responses { missing, complete: intact >= usize::from(parties.r) };
+        let is_strict = self.is_group() && self.keyspace.mode == Mode::Strict;
+        if !responses.complete && (is_strict || self.require_complete) {
+            let partition = self.cluster.layout.partition_of(token);
+            let reasons = responses.reasons(&self.cluster);
+            return Err(errors::scan_unmet(partition, (intact, parties.r), &reasons));
+        }
+        let mut merged = join(keyspace, pages, self.order());
+        // The newest copy of a register may be a proposal that was never decided.
+        let resolves = self.is_group() || (responses.complete && self.keyspace.is_linearizable());
+        if !resolves {
+            return Ok((Round::Page(merged.page), responses));
+        }
+        merged.truncate(keyspace, self.page.room(), self.page.now_ms);
+        let node = &self.scans.node;
+        let page = divergent::resolve(node, &self.keyspace.name, merged, self.deadline).await?;
+        let known = (self.cluster.layout.id(), &parties.sets[..]);
+        if is_strict && node.cluster()?.history.covers(known, keyspace, token) != Coverage::Known {
+            return Ok((Round::Stale(node.uid), responses));
+        }
+        Ok((Round::Page(page), responses))
+    }
+
+    /// Reads a page from R replicas, and replaces each replica that fails with another. Returns the pages and
+    /// the errors, or else the replica whose newer layout ends the round.
+    async fn read_replicas(
+        &mut self,
+        parties: &Parties,
+    ) -> Result<(Vec<Page>, BTreeMap<Uid, String>), Uid> {
+        let rank = |uid| rank(&self.scans.node, &self.cluster, uid, Peer::read_us);
+        let mut replicas = route::readers(parties, self.keyspace.mode, parties.r, rank).into_iter();
+        let (layout, (_, last)) = (parties.under, self.round_tokens());
+        let (mut pages, mut missing) =
+            (Pages::new(self.keyspace.id(), self.order()), BTreeMap::new());
+        // Only the first replica sends values, because most copies are equal.
+        let first = replicas.by_ref().take(parties.r.into()).enumerate();
+        let mut requests: FuturesUnordered<_> =
+            first.map(|(index, uid)| self.request(uid, layout, index > 0)).collect();
+        while let Some((uid, response)) = requests.next().await {
+            let error = match response {
+                Ok((page, empty_through)) => {
+                    let is_corrupt = page.entries.iter().any(|(_, copy)| copy.is_partial());
+                    if !(is_corrupt && self.is_group()) {
+                        pages.take(uid, page);
+                    }
+                    if let Some(through) = empty_through {
+                        self.empty_ranges.insert(uid, (layout, Nothing { after: last, through }));
+                    }
+                    is_corrupt.then(|| "has damaged copies".to_owned())
+                }
+                Err(error) if self.is_group() && is_of_layout(&error) => return Err(uid),
+                Err(error) => Some(error.text()),
+            };
+            if let Some(error) = error {
+                missing.insert(uid, error);
+                requests.extend(replicas.next().map(|uid| self.request(uid, layout, false)));
             }
-            let asked = Asked { keyspace, from, to, part, outlines, limit };
-            (on, ask(&scans, &cluster, (on, under), asked, until).await)
+            if requests.is_empty() {
+                // These replicas have values that no other replica sent.
+                requests
+                    .extend(pages.fill().into_iter().map(|uid| self.request(uid, layout, false)));
+            }
+        }
+        Ok((pages.into_whole(), missing))
+    }
+
+    fn request(
+        &self,
+        replica: Uid,
+        layout: LayoutId,
+        outlines: bool,
+    ) -> impl Future<Output = (Uid, Result<PageResponse, CallError>)> + use<> {
+        let (scans, cluster) = (Arc::clone(&self.scans), Arc::clone(&self.cluster));
+        let request = PageRequest {
+            keyspace: self.keyspace.id(),
+            from: self.from.clone(),
+            to: self.round_tokens().1,
+            selection: self.selection.clone(),
+            outlines,
+            limit: self.page.fetch_limit(),
+        };
+        // A replica that hangs must leave time for another.
+        let until = clock::now() + self.deadline.saturating_duration_since(clock::now()) / 2;
+        let empty = self.empty_ranges.get(&replica).filter(|(under, _)| *under == layout);
+        let is_empty = empty.is_some_and(|(_, range)| range.covers(&request.from, request.to));
+        async move {
+            if is_empty {
+                return (replica, Ok(PageResponse::default()));
+            }
+            (replica, read_page(&scans, &cluster, (replica, layout), request, until).await)
         }
     }
 }
