@@ -1,7 +1,7 @@
 //! The read that a coordinator makes before a write whose result depends on the other replicas.
 
 use super::get;
-use super::write::Checked;
+use super::write::ValidatedWrite;
 use kvd_cluster::node::Node;
 use kvd_core::placement::layout::Mode;
 use kvd_core::placement::preference::Parties;
@@ -15,7 +15,7 @@ use std::time::Duration;
 /// How long a put or delete waits for a read that it can do without.
 const OPTIONAL_READ_TIMEOUT: Duration = Duration::from_millis(500);
 
-impl Checked {
+impl ValidatedWrite {
     /// Reads the key at R. A touch fails if that is impossible, and so does an add in a strict keyspace.
     pub(super) async fn read_quorum(&mut self, node: &Arc<Node>) -> Result<(), Failure> {
         let is_required = match self.intent.action {

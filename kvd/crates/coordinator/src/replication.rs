@@ -1,457 +1,580 @@
-//! A write that its coordinator has made, on its way to the other replicas: drives `dynamo::write` over
-//! the peers.
+//! Replication of writes that this node has applied: acknowledgements, fallbacks, hints, deadlines and
+//! layout changes. It drives the [`Write`] state machine.
+//!
+//! A [`Replication`] handles one write, or a group of batched puts that have the same replicas. A group
+//! that does not reach its quorum at the first attempt is split into single writes.
 
-use super::write::Checked;
+use super::write::ValidatedWrite;
 use super::{mark_silent, wire_dot};
 use bytes::Bytes;
-use futures_util::future::{BoxFuture, FutureExt, Shared};
+use futures_util::future::{BoxFuture, FutureExt, Shared, join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use kvd_cluster::membership::exchange::catch_up;
 use kvd_cluster::node::lane::{CallError, Lane};
 use kvd_cluster::node::{Known, Node};
-use kvd_cluster::replica::{hint_on, is_of_layout, keep_hint_here, write_on};
+use kvd_cluster::replica::{hint_on, is_of_layout, keep_hint_here, merge_many_on, write_on};
 use kvd_core::id::Uid;
+use kvd_core::key::Key;
 use kvd_core::placement::history::Coverage;
 use kvd_core::placement::preference::Parties;
 use kvd_core::quorum::write::{Write, WriteStep};
 use kvd_core::small_map::SmallMap;
 use kvd_core::version::object::{Object, Rank};
-use kvd_core::version::vector::Dot;
 use kvd_net::errors::{self, Failure, Unmet};
 use kvd_runtime::clock;
-use kvd_storage::{Answer, Prepared, StoreError};
+use kvd_storage::{Answer, Made, Prepared};
 use proto::v1::{self, Outcome, ReplicaAnswer, WriteReply, replica_answer};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// Between two looks whether a node that has just been made a member is linked to.
-pub(super) const LINK_PAUSE: Duration = Duration::from_millis(20);
+/// The interval between checks for a connection to a new member.
+const CONNECT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Before a write sets out anew though nothing new was learned.
-const LAYOUT_PAUSE: Duration = Duration::from_millis(10);
+/// The delay before a restart if the layout exchange brought no change.
+const LAYOUT_RETRY_DELAY: Duration = Duration::from_millis(10);
 
-/// The coordinator's own disk.
-pub(super) type OwnDisk = Shared<BoxFuture<'static, Result<(), String>>>;
+/// The maximum number of hints that a group stores concurrently.
+const CONCURRENT_HINTS_MAX: usize = 64;
 
-/// What the store says of a write there, for all that wait for it.
-pub(super) fn own_disk(synced: Answer<()>) -> OwnDisk {
-    let synced = async move {
-        match synced.await {
-            Ok(outcome) => outcome.map_err(|error: StoreError| error.to_string()),
-            Err(_) => Err("storage stopped".into()),
-        }
-    };
+/// Completes when the write is on the coordinator's own disk.
+pub(crate) type LocalSync = Shared<BoxFuture<'static, Result<(), CallError>>>;
+
+/// One call to a replica with the objects of several groups. It returns, for each object, the rank of a
+/// newer write on the replica, or 0.
+type BatchCall = Shared<BoxFuture<'static, Result<Arc<[u64]>, CallError>>>;
+
+/// A node's response, with the rank of a newer write that the node holds.
+type Ack = (Uid, Result<Option<Rank>, CallError>);
+
+/// A write that has enough nodes for its quorum, and that this node has not applied yet.
+#[derive(Clone)]
+pub(crate) struct Plan {
+    pub(crate) write: ValidatedWrite,
+    pub(crate) parties: Parties,
+    pub(crate) state: Write,
+    pub(crate) steps: Vec<WriteStep>,
+}
+
+/// The result of [`replicate_batch`] for one put.
+pub(crate) enum Batched {
+    /// The put reached its quorum.
+    Acknowledged(WriteReply),
+    /// The put must continue with [`replicate`], so that it is not applied a second time.
+    Unfinished(Box<(Plan, Prepared, LocalSync)>),
+}
+
+/// Makes the store's sync result available to several waiters.
+pub(crate) fn local_sync(synced: Answer<()>) -> LocalSync {
+    let synced = synced.map(|result| match result {
+        Ok(result) => result.map_err(|error| CallError::Lost(error.to_string())),
+        Err(_) => Err(CallError::Lost("storage stopped".into())),
+    });
     synced.boxed().shared()
 }
 
-/// Who may make up for replicas that failed.
-enum Back {
-    /// This home, which was not asked.
-    Home(Uid),
-    /// Whoever the layouts have as replicas by now.
-    Maybe,
-    Nobody,
+/// Starts the state machine for a write, after waiting for connections to new members if it needs them.
+/// Returns `None` if too few nodes are up.
+pub(crate) async fn start(
+    node: &Node,
+    write: &mut ValidatedWrite,
+    parties: &mut Parties,
+) -> Result<Option<(Write, Vec<WriteStep>)>, Failure> {
+    loop {
+        match Write::start(write.spec(node, parties)) {
+            Ok(started) => return Ok(Some(started)),
+            Err(_) if !write.may_wait_for_new_members() => return Ok(None),
+            Err(_) => tokio::time::sleep(CONNECT_POLL_INTERVAL).await,
+        }
+        write.adopt_layout(node.cluster()?);
+        *parties = write.parties()?;
+    }
 }
 
-/// How a try ends.
+/// Replicates one write. It completes when W nodes have the write on disk, and continues with the
+/// remaining replicas in the background.
+pub(crate) fn replicate(
+    node: &Arc<Node>,
+    plan: Plan,
+    mut prepared: Prepared,
+    local: LocalSync,
+) -> impl Future<Output = Result<WriteReply, Failure>> + use<> {
+    let mut this = Replication::new(node, plan);
+    (this.object, this.outline) = (mem::take(&mut prepared.encoded), prepared.outline.take());
+    async move {
+        let result = match this.reach_quorum(local).await {
+            Ok(()) => Ok(this.reply(&prepared)),
+            Err(failure) if failure.outcome() == Outcome::Unknown => Err(failure),
+            // The write is stored on this node, whatever ended it.
+            Err(failure) => Err(errors::in_doubt(failure)),
+        };
+        this.finish_in_background();
+        result
+    }
+}
+
+/// Replicates puts of one keyspace with a single call to each replica. Returns one entry for each put, in
+/// order. No plan may [use fallbacks](Write::may_use_fallbacks).
+pub(crate) async fn replicate_batch(
+    node: &Arc<Node>,
+    puts: Vec<(Plan, Prepared)>,
+    local: LocalSync,
+) -> Vec<Batched> {
+    let Some((Plan { write: first, .. }, _)) = puts.first() else { return Vec::new() };
+    let (cluster, deadline) = (Arc::clone(&first.cluster), first.deadline);
+    let mut by_quorum = BTreeMap::<(Vec<Uid>, u8), Vec<usize>>::new();
+    for (index, (Plan { parties, .. }, _)) in puts.iter().enumerate() {
+        let mut replicas = parties.homes.clone();
+        replicas.sort_unstable();
+        by_quorum.entry((replicas, parties.write[0].needed)).or_default().push(index);
+    }
+    let entry = |index: &usize| {
+        let (plan, prepared) = &puts[*index];
+        (plan.write.key.clone(), prepared.encoded.clone())
+    };
+    let mut by_replica = BTreeMap::<Uid, Vec<usize>>::new();
+    let mut groups = Vec::with_capacity(by_quorum.len());
+    for members in by_quorum.values() {
+        let mut group = Replication::new(node, puts[members[0]].0.clone());
+        group.batch = members.iter().map(entry).collect();
+        group.deferred_hints = Some(Vec::new());
+        for step in &group.steps {
+            if let WriteStep::Send(replica) = step {
+                by_replica.entry(*replica).or_default().extend(members);
+            }
+        }
+        groups.push(group);
+    }
+    let mut calls = BTreeMap::<Uid, BatchCall>::new();
+    for (&replica, members) in &by_replica {
+        let (keys, objects): (Vec<Key>, Vec<Bytes>) = members.iter().map(entry).unzip();
+        let cluster = Arc::clone(&cluster);
+        let call = async move {
+            merge_many_on(&cluster, replica, &keys, objects, deadline).await.map(Arc::from)
+        };
+        calls.insert(replica, call.boxed().shared());
+    }
+    let ends = join_all(groups.iter_mut().map(|group| group.run_group(&calls, &local))).await;
+
+    // The calls named this layout. Under a newer one the puts may be where no read finds them.
+    let is_current = node.cluster().is_ok_and(|now| now.digest == cluster.digest);
+    let mut is_acknowledged = vec![false; puts.len()];
+    for ((mut group, end), members) in groups.into_iter().zip(ends).zip(by_quorum.values()) {
+        if is_current && matches!(end, End::Met) {
+            members.iter().for_each(|index| is_acknowledged[*index] = true);
+            // Before the response, so that a bulk load cannot queue hints faster than they are stored.
+            for replica in group.deferred_hints.take().unwrap_or_default() {
+                store_hints(node, replica, &group.batch).await;
+            }
+            group.finish_in_background();
+        }
+    }
+    let mut newer_ranks = vec![0; puts.len()];
+    for (members, call) in by_replica.values().zip(calls.values()) {
+        let Some(Ok(ranks)) = call.peek() else { continue };
+        for (index, rank) in members.iter().zip(ranks.iter()) {
+            newer_ranks[*index] = newer_ranks[*index].max(*rank);
+        }
+    }
+    let results = puts.into_iter().zip(is_acknowledged).zip(newer_ranks);
+    let results =
+        results.map(|(((plan, prepared), is_acknowledged), rank)| match is_acknowledged {
+            true => Batched::Acknowledged(brief_reply(&plan.write, &prepared, rank)),
+            false => Batched::Unfinished(Box::new((plan, prepared, local.clone()))),
+        });
+    results.collect()
+}
+
+/// Fails writes that the local store did not apply before their deadline, and returns their errors. If
+/// `applied` yields their objects later, they are kept as hints for the other replicas.
+pub(crate) fn abandon(
+    node: &Arc<Node>,
+    plans: Vec<Plan>,
+    applied: BoxFuture<'static, Vec<Made>>,
+) -> Vec<Failure> {
+    let (mut failures, mut writes) = (Vec::new(), Vec::new());
+    for plan in plans {
+        let mut late = Replication::new(node, plan);
+        let response = (late.write.started.elapsed(), Some("its disk is slow".into()));
+        late.responses.insert(node.uid, response);
+        failures.push(late.quorum_unmet());
+        writes.push(late);
+    }
+    node.spawn_here(async move {
+        for (mut late, applied) in writes.into_iter().zip(applied.await) {
+            let Ok(prepared) = applied else { continue };
+            late.object = prepared.encoded;
+            let steps = mem::take(&mut late.steps).into_iter().chain(late.state.expire());
+            late.execute(steps.filter(|step| matches!(step, WriteStep::KeepHint(_))).collect());
+        }
+    });
+    failures
+}
+
+/// The result of one attempt.
 enum End {
-    /// W of every set have it on disk.
+    /// W nodes of every replica set have the write on disk.
     Met,
-    /// They cannot, or the time is up.
+    /// Too many nodes failed, or the deadline passed.
     Unmet,
-    /// The layout has changed, as this replica says; `None`: as this node has learned meanwhile.
+    /// The layout has changed, according to the given replica or else to this node.
     Stale(Option<Uid>),
 }
 
-/// Who has it on disk, or not; and the rank of a newer write that is there.
-type Acked = (Uid, Result<Option<Rank>, CallError>);
+/// A change that lets a failed attempt continue.
+enum Recovery {
+    /// This replica was considered down and now accepts the write.
+    Replica(Uid),
+    /// The layout has changed, so other nodes may be replicas.
+    Layout,
+}
 
-/// A write that is made, or about to be, and its other replicas.
-pub(super) struct Put {
+struct Replication {
     node: Arc<Node>,
-    checked: Checked,
-    homes: Vec<Uid>,
-    /// What the write knows of the layouts.
+    /// The write, or the first write of the group.
+    write: ValidatedWrite,
+    replicas: Vec<Uid>,
+    /// The layouts that the current attempt is based on.
     known: Known,
-    write: Write,
-    /// The object, for the other replicas, and how many live values it holds.
-    object: (Bytes, u32),
-    /// The object's outline, if the replicas probably have its values.
+    state: Write,
+    /// The steps that the next attempt starts with.
+    steps: Vec<WriteStep>,
+    /// The encoded object of a single write.
+    object: Bytes,
+    /// The object without its values, if the replicas probably have those.
     outline: Option<Bytes>,
-    under_way: FuturesUnordered<BoxFuture<'static, Acked>>,
-    /// The highest rank of newer writes that replicas have.
-    outranked_by: Option<Rank>,
-    /// Of an addition, as far as this node knows.
-    sum: Option<i64>,
+    /// The keys and encoded objects of a group. Empty for a single write.
+    batch: Vec<(Key, Bytes)>,
+    /// The replicas that need hints, while a group may still be split. Its puts then store their own.
+    deferred_hints: Option<Vec<Uid>>,
+    in_flight: FuturesUnordered<BoxFuture<'static, Ack>>,
     sent: BTreeSet<Uid>,
-    heard: SmallMap<Uid, (Duration, Option<String>)>,
-    /// A replica that knows more of the layout.
+    /// The latency and the error of each response.
+    responses: SmallMap<Uid, (Duration, Option<String>)>,
+    /// The highest rank of a newer write on a replica.
+    outranked_by: Option<Rank>,
+    /// A replica that knows a newer layout.
     stale: Option<Uid>,
 }
 
-impl Put {
-    /// Boxed: it is large, and is handed from future to future.
-    pub(super) fn new(
-        node: &Arc<Node>,
-        checked: Checked,
-        parties: Parties,
-        write: Write,
-        object: (Bytes, u32),
-    ) -> Box<Self> {
-        let (known, homes) = (checked.known(&parties), parties.homes);
-        let (under_way, heard) = (FuturesUnordered::new(), SmallMap::new());
-        let (sent, stale, node) = (BTreeSet::new(), None, Arc::clone(node));
-        let outranked_by = None;
+impl Replication {
+    /// The value is boxed because it is large and moves between futures.
+    fn new(node: &Arc<Node>, Plan { write, parties, state, steps }: Plan) -> Box<Self> {
         Box::new(Self {
-            node,
-            checked,
-            homes,
-            known,
+            node: Arc::clone(node),
+            known: write.known(&parties),
             write,
-            object,
+            replicas: parties.homes,
+            state,
+            steps,
+            object: Bytes::new(),
             outline: None,
-            under_way,
-            outranked_by,
-            sum: None,
-            sent,
-            heard,
-            stale,
+            batch: Vec::new(),
+            deferred_hints: None,
+            in_flight: FuturesUnordered::new(),
+            sent: BTreeSet::new(),
+            responses: SmallMap::new(),
+            outranked_by: None,
+            stale: None,
         })
     }
 
-    /// Sees a write through that is made here, from where it set out.
-    pub(super) fn see_through(
-        node: &Arc<Node>,
-        (checked, parties): (Checked, Parties),
-        (write, steps): (Write, Vec<WriteStep>),
-        prepared: Prepared,
-        own_disk: OwnDisk,
-    ) -> impl Future<Output = Result<WriteReply, Failure>> {
-        let object = (prepared.encoded, prepared.siblings);
-        let mut put = Self::new(node, checked, parties, write, object);
-        (put.outranked_by, put.sum) = (prepared.outranked_by, prepared.sum);
-        put.outline = prepared.outline;
-        let context = put.checked.seal(&prepared.context);
-        put.conclude(steps, own_disk, (prepared.dot, context))
-    }
-
-    /// Sees it through to the answer, which comes when W have it on disk; the remaining replicas get it
-    /// behind that.
-    async fn conclude(
-        mut self: Box<Self>,
-        mut steps: Vec<WriteStep>,
-        own_disk: OwnDisk,
-        (dot, context): (Dot, Bytes),
-    ) -> Result<WriteReply, Failure> {
-        self.waits_for(own_disk.clone());
+    /// Makes as many attempts as a single write needs.
+    async fn reach_quorum(&mut self, local: LocalSync) -> Result<(), Failure> {
+        self.await_local(local.clone());
         loop {
-            let next = match self.run(steps).await {
-                End::Met => {
-                    let reply = self.reply(dot, context);
-                    self.finish_behind_the_answer();
-                    return Ok(reply);
-                }
-                End::Unmet => match self.who_is_back().await {
-                    Back::Home(home) => Ok(self.write.is_back(home)),
-                    Back::Maybe => Box::pin(self.begin_again(None, own_disk.clone())).await,
-                    Back::Nobody => Err(self.unmet()),
+            let newer_layout_at = match self.run().await {
+                End::Met => return Ok(()),
+                End::Stale(replica) => replica,
+                End::Unmet => match self.await_recovery().await {
+                    Some(Recovery::Replica(replica)) => {
+                        self.steps = self.state.is_back(replica);
+                        continue;
+                    }
+                    Some(Recovery::Layout) => None,
+                    None => return Err(self.quorum_unmet()),
                 },
-                // Somebody knows of replicas that this write does not: they have to have it too.
-                End::Stale(with) => Box::pin(self.begin_again(with, own_disk.clone())).await,
             };
-            match next {
-                Ok(next) => steps = next,
-                Err(unmet) => {
-                    self.finish_behind_the_answer();
-                    // The write is stored here, whatever ended it.
-                    let is_unknown = unmet.outcome() == Outcome::Unknown;
-                    return Err(if is_unknown { unmet } else { errors::in_doubt(unmet) });
-                }
-            }
+            Box::pin(self.restart(newer_layout_at)).await?;
+            self.await_local(local.clone());
         }
     }
 
-    /// The disk of this node did not make it in time. It may yet: then the write is kept for all the
-    /// others, to whom the `first` steps would have sent it.
-    pub(super) fn disk_was_late(
-        mut self: Box<Self>,
-        prepared: Answer<Prepared>,
-        first: Vec<WriteStep>,
-    ) -> Failure {
-        let waited = (self.checked.started.elapsed(), Some("its disk is slow".into()));
-        self.heard.insert(self.node.uid, waited);
-        let unmet = self.unmet();
-        self.keep_hints_once_made(prepared, first);
-        unmet
-    }
-
-    fn waits_for(&mut self, own_disk: OwnDisk) {
-        let me = self.node.uid;
-        let own =
-            own_disk.map(move |outcome| (me, outcome.map(|()| None).map_err(CallError::Lost)));
-        self.sent.insert(me);
-        self.under_way.push(Box::pin(own));
-    }
-
-    /// Learns of the layout what `with` knows, and sets out anew with the same object: who has it
-    /// already stores nothing.
-    async fn begin_again(
+    /// Makes the only attempt of a group, whose objects are sent by `calls`.
+    fn run_group(
         &mut self,
-        with: Option<Uid>,
-        own_disk: OwnDisk,
-    ) -> Result<Vec<WriteStep>, Failure> {
-        if clock::now() >= self.checked.deadline {
-            return Err(self.unmet());
-        }
-        let before = self.checked.cluster.digest;
-        catch_up(&self.node, &self.checked.cluster, with).await;
-        self.checked.goes_on_with(self.node.cluster()?);
-        if self.checked.cluster.digest == before {
-            tokio::time::sleep(LAYOUT_PAUSE).await; // another is just exchanging with it
-            self.checked.goes_on_with(self.node.cluster()?);
-        }
-        let (write, steps, parties) = loop {
-            let parties = self.checked.parties()?;
-            match Write::start(self.checked.spec(&self.node, &parties)) {
-                Ok((write, steps)) => break (write, steps, parties),
-                Err(_too_few) if !self.checked.may_wait() => return Err(self.unmet()),
-                Err(_too_few) => tokio::time::sleep(LINK_PAUSE).await,
-            }
-            self.checked.goes_on_with(self.node.cluster()?);
-        };
-        self.known = self.checked.known(&parties);
-        let (me, key) = (self.node.uid, &self.checked.key);
-        if self.checked.cluster.history.is_foreign(me, key.keyspace(), key.token()) {
-            // The copy that this write began with.
-            self.node.has_stray.store(true, Ordering::Relaxed);
-        }
-        (self.write, self.homes, self.stale) = (write, parties.homes, None);
-        self.under_way = FuturesUnordered::new();
-        self.sent.clear();
-        self.waits_for(own_disk);
-        Ok(steps)
+        calls: &BTreeMap<Uid, BatchCall>,
+        local: &LocalSync,
+    ) -> impl Future<Output = End> + use<'_> {
+        debug_assert!(!self.state.may_use_fallbacks());
+        self.await_local(local.clone());
+        self.steps.retain(|step| {
+            let &WriteStep::Send(to) = step else { return true };
+            let ack = calls[&to].clone().map(move |ranks| (to, ranks.map(|_| None)));
+            self.in_flight.push(Box::pin(ack));
+            false
+        });
+        self.run()
     }
 
-    /// Runs until W have it on disk, or cannot.
-    async fn run(&mut self, steps: Vec<WriteStep>) -> End {
-        let mut end = self.take(steps);
-        let deadline = tokio::time::sleep_until(self.checked.deadline.into());
+    fn await_local(&mut self, local: LocalSync) {
+        let me = self.node.uid;
+        self.sent.insert(me);
+        self.in_flight.push(Box::pin(local.map(move |result| (me, result.map(|()| None)))));
+    }
+
+    /// Runs one attempt until its quorum is met or cannot be met.
+    async fn run(&mut self) -> End {
+        let mut steps = mem::take(&mut self.steps);
+        let deadline = tokio::time::sleep_until(self.write.deadline.into());
         tokio::pin!(deadline);
         loop {
-            match end {
-                Some(WriteStep::Answer) if self.covers_all() => return End::Met,
+            match self.execute(steps) {
+                Some(WriteStep::Answer) if self.covers_current_layout() => return End::Met,
                 Some(WriteStep::Answer) => return End::Stale(None),
                 Some(_) => return End::Unmet,
                 None => {}
             }
-            if let Some(with) = self.stale.take() {
-                return End::Stale(Some(with));
+            if let Some(replica) = self.stale.take() {
+                return End::Stale(Some(replica));
             }
-            let steps = tokio::select! {
+            steps = tokio::select! {
                 biased;
-                Some((from, outcome)) = self.under_way.next() => self.feed(from, outcome),
-                () = &mut deadline => self.write.expire(),
+                Some(ack) = self.in_flight.next() => self.receive(ack),
+                () = &mut deadline => self.state.expire(),
             };
-            end = self.take(steps);
         }
     }
 
-    /// Waits for a home that was not asked and takes this write now, as long as one is just being linked
-    /// to and there is time to tell the client if it does not help.
-    async fn who_is_back(&mut self) -> Back {
-        while self.checked.has_time() {
-            // What is known of peers is known anew with a layout.
-            if self.node.cluster().is_ok_and(|now| now.digest != self.checked.cluster.digest) {
-                return Back::Maybe;
+    /// Updates the layout and prepares a new attempt with the same object. A replica that already has the
+    /// object stores nothing.
+    async fn restart(&mut self, newer_layout_at: Option<Uid>) -> Result<(), Failure> {
+        if clock::now() >= self.write.deadline {
+            return Err(self.quorum_unmet());
+        }
+        let before = self.write.cluster.digest;
+        catch_up(&self.node, &self.write.cluster, newer_layout_at).await;
+        self.write.adopt_layout(self.node.cluster()?);
+        if self.write.cluster.digest == before {
+            // Another request is exchanging layouts with that replica.
+            tokio::time::sleep(LAYOUT_RETRY_DELAY).await;
+            self.write.adopt_layout(self.node.cluster()?);
+        }
+        let mut parties = self.write.parties()?;
+        let started = start(&self.node, &mut self.write, &mut parties).await?;
+        (self.state, self.steps) = started.ok_or_else(|| self.quorum_unmet())?;
+        self.known = self.write.known(&parties);
+        let (me, key) = (self.node.uid, &self.write.key);
+        if self.write.cluster.history.is_foreign(me, key.keyspace(), key.token()) {
+            // This node applied the write, and is no longer a replica of its key.
+            self.node.has_stray.store(true, Ordering::Relaxed);
+        }
+        (self.replicas, self.stale) = (parties.homes, None);
+        self.in_flight = FuturesUnordered::new();
+        self.sent.clear();
+        Ok(())
+    }
+
+    /// Looks for a way to continue after a failed attempt. It waits only for a new member that is still
+    /// connecting, and only while there is time left to report a failure.
+    async fn await_recovery(&mut self) -> Option<Recovery> {
+        while self.write.has_half_its_time() {
+            if self.node.cluster().is_ok_and(|now| now.digest != self.write.cluster.digest) {
+                return Some(Recovery::Layout);
             }
-            let away = self.homes.iter().filter(|uid| !self.sent.contains(uid));
-            let peers = &self.checked.cluster.peers;
-            let away: Vec<_> = away.filter_map(|uid| Some((*uid, peers.get(uid)?))).collect();
-            if let Some((home, _)) = away.iter().find(|(_, peer)| self.checked.is_taken_by(peer)) {
-                return Back::Home(*home);
+            let peers = &self.write.cluster.peers;
+            let unsent = self.replicas.iter().filter(|uid| !self.sent.contains(uid));
+            let unsent: Vec<_> = unsent.filter_map(|uid| Some((*uid, peers.get(uid)?))).collect();
+            if let Some((uid, _)) = unsent.iter().find(|(_, peer)| self.write.is_accepted_by(peer))
+            {
+                return Some(Recovery::Replica(*uid));
             }
-            if !away.iter().any(|(_, peer)| peer.is_new()) {
+            if !unsent.iter().any(|(_, peer)| peer.is_new()) {
                 break;
             }
-            tokio::time::sleep(LINK_PAUSE).await;
+            tokio::time::sleep(CONNECT_POLL_INTERVAL).await;
         }
-        Back::Nobody
+        None
     }
 
-    /// Whether this node has learned of no other replicas since the write set out. Were it not
-    /// asked, the write might be where nobody reads.
-    fn covers_all(&self) -> bool {
+    /// Whether this node has learned of no new replicas since the attempt started. Otherwise the write may
+    /// be where no read finds it.
+    fn covers_current_layout(&self) -> bool {
         let now = self.node.cluster();
-        now.is_ok_and(|now| now.covers(&self.checked.key, &self.known) == Coverage::Known)
+        now.is_ok_and(|now| now.covers(&self.write.key, &self.known) == Coverage::Known)
     }
 
-    /// The remaining replicas get it too.
-    fn finish_behind_the_answer(mut self: Box<Self>) {
-        if self.write.is_over() {
+    /// Waits for the remaining replicas until the deadline, and stores hints for those that fail.
+    fn finish_in_background(mut self: Box<Self>) {
+        if self.state.is_over() {
             return;
         }
         let node = Arc::clone(&self.node);
         node.spawn_here(async move {
-            kvd_runtime::panics::inject("background", self.checked.key.bytes());
-            let deadline = self.checked.deadline.into();
-            while let Ok(Some((from, outcome))) =
-                tokio::time::timeout_at(deadline, self.under_way.next()).await
+            kvd_runtime::panics::inject("background", self.write.key.bytes());
+            let deadline = self.write.deadline.into();
+            while let Ok(Some(ack)) = tokio::time::timeout_at(deadline, self.in_flight.next()).await
             {
-                let steps = self.feed(from, outcome);
-                self.take(steps);
+                let steps = self.receive(ack);
+                self.execute(steps);
             }
-            let steps = self.write.expire();
-            self.take(steps);
+            let steps = self.state.expire();
+            self.execute(steps);
         });
     }
 
-    fn keep_hints_once_made(
-        mut self: Box<Self>,
-        prepared: Answer<Prepared>,
-        first: Vec<WriteStep>,
-    ) {
-        let node = Arc::clone(&self.node);
-        node.spawn_here(async move {
-            let Ok(Ok(made)) = prepared.await else { return };
-            self.object = (made.encoded, made.siblings);
-            let steps = first.into_iter().chain(self.write.expire());
-            let hints = steps.filter(|step| matches!(step, WriteStep::KeepHint(_)));
-            self.take(hints.collect());
-        });
+    fn receive(&mut self, (from, result): Ack) -> Vec<WriteStep> {
+        let error = result.as_ref().err().map(CallError::text);
+        self.responses.insert(from, (self.write.started.elapsed(), error));
+        match result {
+            Ok(newer) => {
+                self.outranked_by = self.outranked_by.max(newer);
+                self.state.ack(from)
+            }
+            Err(error) if is_of_layout(&error) => {
+                self.stale = Some(from);
+                Vec::new()
+            }
+            Err(_) => self.state.fail(from),
+        }
     }
 
-    fn feed(&mut self, from: Uid, outcome: Result<Option<Rank>, CallError>) -> Vec<WriteStep> {
-        if let Ok(newer) = &outcome {
-            self.outranked_by = self.outranked_by.max(*newer);
-        }
-        let error = outcome.as_ref().err().map(CallError::text);
-        self.heard.insert(from, (self.checked.started.elapsed(), error));
-        if outcome.as_ref().is_err_and(is_of_layout) {
-            self.stale = Some(from);
-            return Vec::new();
-        }
-        if outcome.is_ok() { self.write.ack(from) } else { self.write.fail(from) }
-    }
-
-    fn take(&mut self, steps: Vec<WriteStep>) -> Option<WriteStep> {
+    /// Executes the steps, and returns the one that ends the attempt, if any.
+    fn execute(&mut self, steps: Vec<WriteStep>) -> Option<WriteStep> {
         let mut end = None;
         for step in steps {
             match step {
-                WriteStep::Send(to) => {
-                    self.sent.insert(to);
-                    self.under_way.push(self.send(to));
-                }
-                WriteStep::SendHinted { to, home } => {
-                    self.sent.insert(to);
-                    self.under_way.push(self.send_hinted(to, home));
-                }
-                WriteStep::KeepHint(home) => self.keep_hint(home),
+                WriteStep::Send(to) => self.send(to),
+                WriteStep::SendHinted { to, home } => self.send_to_fallback(to, home),
+                WriteStep::KeepHint(replica) => self.keep_hint(replica),
                 WriteStep::Answer | WriteStep::Fail => end = Some(step),
             }
         }
         end
     }
 
-    fn send(&self, to: Uid) -> BoxFuture<'static, Acked> {
-        let cluster = Arc::clone(&self.checked.cluster);
-        let (key, object) =
-            (self.checked.key.clone(), (self.object.0.clone(), self.outline.clone()));
-        let (deadline, known) = (self.checked.deadline, Some(self.known.clone()));
-        Box::pin(async move {
-            let lane = (Lane::Requests, to);
-            (to, write_on(&cluster, lane, &key, object, known, deadline).await)
-        })
+    fn send(&mut self, to: Uid) {
+        let (cluster, key) = (Arc::clone(&self.write.cluster), self.write.key.clone());
+        let object = (self.object.clone(), self.outline.clone());
+        let (deadline, known) = (self.write.deadline, Some(self.known.clone()));
+        self.sent.insert(to);
+        self.in_flight.push(Box::pin(async move {
+            (to, write_on(&cluster, (Lane::Requests, to), &key, object, known, deadline).await)
+        }));
     }
 
-    fn send_hinted(&self, to: Uid, home: Uid) -> BoxFuture<'static, Acked> {
-        let cluster = Arc::clone(&self.checked.cluster);
-        let (key, object) = (self.checked.key.clone(), self.object.0.clone());
-        let deadline = self.checked.deadline;
-        Box::pin(async move {
-            let kept = hint_on(&cluster, to, home, &key, object, deadline).await;
-            (to, kept.map(|()| None))
-        })
+    fn send_to_fallback(&mut self, to: Uid, replica: Uid) {
+        let (cluster, key) = (Arc::clone(&self.write.cluster), self.write.key.clone());
+        let (object, deadline) = (self.object.clone(), self.write.deadline);
+        self.sent.insert(to);
+        self.in_flight.push(Box::pin(async move {
+            (to, hint_on(&cluster, to, replica, &key, object, deadline).await.map(|()| None))
+        }));
     }
 
-    /// Behind the answer: it counts for nothing. Without room for it, that is remembered.
-    fn keep_hint(&self, home: Uid) {
-        let (node, key) = (Arc::clone(&self.node), self.checked.key.clone());
-        let Ok(object) = Object::decode(self.object.0.clone()) else { return };
-        self.node.spawn_here(async move {
-            if let Err(failure) = keep_hint_here(&node, home, &key, object).await {
-                tracing::debug!(why = failure.why, "a hint is not kept");
-            }
-        });
+    /// Stores hints in the background, because they do not count toward W.
+    fn keep_hint(&mut self, replica: Uid) {
+        if let Some(deferred) = &mut self.deferred_hints {
+            return deferred.push(replica);
+        }
+        let objects = match self.batch.is_empty() {
+            true => vec![(self.write.key.clone(), self.object.clone())],
+            false => self.batch.clone(),
+        };
+        let node = Arc::clone(&self.node);
+        self.node.spawn_here(async move { store_hints(&node, replica, &objects).await });
     }
 
-    fn reply(&self, dot: Dot, context: Bytes) -> WriteReply {
-        let (cluster, acked) = (&self.checked.cluster, self.write.acked());
-        let explain = self.checked.explain || self.node.intake.slow.is_slow(self.checked.started);
+    fn reply(&self, prepared: &Prepared) -> WriteReply {
+        let (cluster, acked) = (&self.write.cluster, self.state.acked());
+        let explain = self.write.explain || self.node.intake.slow.is_slow(self.write.started);
         let quorum = v1::Quorum {
-            n: self.checked.quorum.n.into(),
-            needed: self.checked.quorum.needed.into(),
+            n: self.write.quorum.n.into(),
+            needed: self.write.quorum.needed.into(),
             replied: cluster.names_of(acked),
-            missing: cluster.names_of(self.homes.iter().filter(|uid| !acked.contains(uid))),
+            missing: cluster.names_of(self.replicas.iter().filter(|uid| !acked.contains(uid))),
             repaired: Vec::new(),
-            hinted: cluster.names_of(self.write.hinted().keys()),
+            hinted: cluster.names_of(self.state.hinted().keys()),
         };
         WriteReply {
-            context,
-            dot: Some(wire_dot(dot)),
             quorum: Some(quorum),
-            siblings: self.object.1,
-            replicas: if explain { self.answers() } else { Vec::new() },
+            replicas: if explain { self.replica_statuses() } else { Vec::new() },
             coordinator: cluster.name_of(self.node.uid),
-            outranked_by: match self.outranked_by {
-                Some(by) if !self.checked.is_above => by.0,
-                _ => 0,
-            },
-            number: self.sum.unwrap_or_default(),
-            revision: 0,
+            ..brief_reply(&self.write, prepared, self.outranked_by.map_or(0, |rank| rank.0))
         }
     }
 
-    fn answers(&self) -> Vec<ReplicaAnswer> {
+    fn replica_statuses(&self) -> Vec<ReplicaAnswer> {
         use replica_answer::Verdict;
-        // A node whose store stops drops its links at once: the others' failures may come before its own.
-        let own_end = self.node.store.stopped().borrow().clone();
-        let answer = |uid: &Uid| {
-            let heard = self.heard.get(uid);
-            let peer = self.checked.cluster.peers.get(uid);
-            let (took, error) = heard.cloned().unwrap_or_default();
-            let (verdict, error) = match heard {
+        // A node whose store stops closes its connections immediately, so the failures of the other
+        // replicas may arrive before its own.
+        let store_error = self.node.store.stopped().borrow().clone();
+        let status = |uid: &Uid| {
+            let response = self.responses.get(uid);
+            let peer = self.write.cluster.peers.get(uid);
+            let (latency, error) = response.cloned().unwrap_or_default();
+            let (verdict, error) = match response {
                 Some((_, Some(_))) => (Verdict::Failed, error),
                 Some((_, None)) => (Verdict::Acked, None),
-                None if *uid == self.node.uid && own_end.is_some() => {
-                    (Verdict::Failed, own_end.clone())
+                None if *uid == self.node.uid && store_error.is_some() => {
+                    (Verdict::Failed, store_error.clone())
                 }
                 None if self.sent.contains(uid) => (Verdict::Pending, None),
                 None => (Verdict::NotAsked, peer.filter(|p| !p.takes_puts()).map(|p| p.why_not())),
             };
             ReplicaAnswer {
-                node: self.checked.cluster.name_of(*uid),
+                node: self.write.cluster.name_of(*uid),
                 verdict: verdict.into(),
-                latency_us: took.as_micros() as u64,
+                latency_us: latency.as_micros() as u64,
                 error: error.unwrap_or_default(),
                 ..Default::default()
             }
         };
-        self.homes.iter().map(answer).collect()
+        self.replicas.iter().map(status).collect()
     }
 
-    fn unmet(&self) -> Failure {
-        let mut replicas = self.answers();
-        mark_silent(&mut replicas, self.checked.started, self.checked.deadline);
+    fn quorum_unmet(&self) -> Failure {
+        let mut replicas = self.replica_statuses();
+        mark_silent(&mut replicas, self.write.started, self.write.deadline);
         errors::quorum_unmet(Unmet {
-            verb: self.checked.verb,
-            key: self.checked.key.bytes(),
-            quorum: ("W", self.checked.quorum.needed),
-            acks: self.checked.cluster.names_of(self.write.acked()),
+            verb: self.write.verb,
+            key: self.write.key.bytes(),
+            quorum: ("W", self.write.quorum.needed),
+            acks: self.write.cluster.names_of(self.state.acked()),
             replicas,
-            waited_ms: self.checked.started.elapsed().as_millis(),
+            waited_ms: self.write.started.elapsed().as_millis(),
             outcome: Some(Outcome::Unknown),
         })
+    }
+}
+
+/// A reply without quorum details. `newer_rank` is the highest rank of a newer remote write, or 0.
+fn brief_reply(write: &ValidatedWrite, prepared: &Prepared, newer_rank: u64) -> WriteReply {
+    let outranked_by = prepared.outranked_by.map_or(0, |rank| rank.0).max(newer_rank);
+    WriteReply {
+        context: write.cluster.sealer.seal_seen(&write.key, &prepared.context),
+        dot: Some(wire_dot(prepared.dot)),
+        siblings: prepared.siblings,
+        outranked_by: if write.is_above { 0 } else { outranked_by },
+        number: prepared.sum.unwrap_or_default(),
+        ..WriteReply::default()
+    }
+}
+
+/// Stores hints for a replica. A hint that does not fit is dropped, and anti-entropy repairs its key.
+async fn store_hints(node: &Node, replica: Uid, objects: &[(Key, Bytes)]) {
+    for chunk in objects.chunks(CONCURRENT_HINTS_MAX) {
+        let mut stored = FuturesUnordered::new();
+        for (key, object) in chunk {
+            let object = Object::decode(object.clone());
+            stored.extend(object.map(|object| keep_hint_here(node, replica, key, object)));
+        }
+        while let Some(result) = stored.next().await {
+            if let Err(failure) = result {
+                tracing::debug!(why = failure.why, "failed to store a hint");
+            }
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! A client's put, delete, add or touch: as it was received, and validated.
+//! A client's put, delete, add or touch: the request as received, and its validated form.
 
 use super::get;
 use super::ttl::ttl_ms;
@@ -7,6 +7,7 @@ use kvd_cluster::node::lane::Lane;
 use kvd_cluster::node::peer::Peer;
 use kvd_cluster::node::{Cluster, Known, Node, deadline};
 use kvd_cluster::replica::corrupt;
+use kvd_cluster::replica::selection::rank;
 use kvd_core::id::{RequestId, Uid};
 use kvd_core::key::Key;
 use kvd_core::membership::feature::Feature;
@@ -16,164 +17,230 @@ use kvd_core::quorum::route::{self, Writer};
 use kvd_core::quorum::sizes::Quorum;
 use kvd_core::quorum::write::WriteSpec;
 use kvd_core::value::{Codec, Value};
-use kvd_core::version::object::{Action, Intent, Rank, Record, Seen};
-use kvd_net::errors::{self, Failure};
+use kvd_core::version::object::{Action, Intent, Rank, Record};
+use kvd_net::errors::{self, Failure, Unmet};
 use kvd_runtime::clock;
 use kvd_storage::record::value_checksum;
 use proto::v1::{
-    CoordinateCall, DeleteRequest, GetRequest, PutRequest, TouchRequest, coordinate_call,
+    AddRequest, CoordinateCall, DeleteRequest, GetRequest, Outcome, PutRequest, ReplicaAnswer,
+    TouchRequest, coordinate_call, replica_answer,
 };
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How new a write is, where the newest wins.
-#[derive(Clone, Copy)]
-pub(super) struct Order {
-    /// Its rank, or 0.
-    pub(super) rank: u64,
-    /// Whether that is above all that W replicas had: whatever is newer still came later.
-    pub(super) is_above: bool,
+/// The position of a write among the others of its key, in a last-write-wins keyspace.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Precedence {
+    /// The rank of the write, or 0.
+    rank: u64,
+    /// Whether the rank is known to be above every earlier write, so that any higher rank came later.
+    is_above: bool,
 }
 
-impl Order {
-    /// Of a write that is asked for now, and known to be outranked by this, if by anything.
-    pub(super) fn above(outranked_by: Option<Rank>) -> Self {
-        let rank = Rank::now(clock::now_ms(), outranked_by).0;
-        Self { rank, is_above: outranked_by.is_some() }
+impl Precedence {
+    /// The precedence of a write that arrives now.
+    pub(crate) fn now() -> Self {
+        Self { rank: Rank::now(clock::now_ms(), None).0, is_above: false }
     }
 
-    /// Of a write that is to take the place of this one, and of no other.
-    pub(super) fn just_above(of: Option<Rank>) -> Self {
-        Self { rank: of.map_or(0, |rank| rank.0.saturating_add(1)), is_above: true }
+    /// The precedence of a write that is repeated because a replica holds the given rank.
+    pub(crate) fn above(rank: Rank) -> Self {
+        Self { rank: Rank::now(clock::now_ms(), Some(rank)).0, is_above: true }
+    }
+
+    /// The precedence of a write that replaces the given write and no later one.
+    pub(crate) fn just_above(rank: Option<Rank>) -> Self {
+        Self { rank: rank.map_or(0, |rank| rank.0.saturating_add(1)), is_above: true }
     }
 }
 
-/// A write as it was received. An add is a put with `adds`.
-pub(super) enum ClientWrite {
+/// A write as it was received.
+#[derive(Clone)]
+pub(crate) enum ClientWrite {
     Put(PutRequest),
     Delete(DeleteRequest),
+    /// An add in a linearizable keyspace. Elsewhere an add is a put with `adds`, as between nodes.
+    Add(AddRequest),
     Touch(TouchRequest),
 }
 
-/// The fields that all kinds of write have in common.
+/// A uniform view of a write. A field that the request does not have is empty.
 #[derive(Clone, Copy)]
-struct Fields<'a> {
-    verb: &'static str,
-    action: Action,
-    key: &'a Bytes,
+pub(crate) struct Fields<'a> {
+    pub(crate) verb: &'static str,
+    pub(crate) action: Action,
+    pub(crate) keyspace: &'a str,
+    pub(crate) key: &'a Bytes,
     /// `None` only for a delete.
-    value: Option<&'a Bytes>,
-    context: &'a Bytes,
-    ttl_ms: Option<u64>,
-    w: Option<u32>,
-    strict: Option<bool>,
-    timeout_ms: u32,
-    explain: bool,
+    pub(crate) value: Option<&'a Bytes>,
+    pub(crate) context: &'a Bytes,
+    pub(crate) replace: bool,
+    pub(crate) only_if: i32,
+    pub(crate) request_id: &'a Bytes,
+    pub(crate) retry: bool,
+    pub(crate) ttl_ms: Option<u64>,
+    pub(crate) w: Option<u32>,
+    pub(crate) strict: Option<bool>,
+    pub(crate) timeout_ms: u32,
+    pub(crate) explain: bool,
 }
 
-/// A validated write.
-pub(super) struct Checked {
-    pub(super) verb: &'static str,
-    pub(super) cluster: Arc<Cluster>,
-    pub(super) keyspace: String,
-    pub(super) key: Key,
-    pub(super) quorum: Quorum,
-    /// W, if the client says how many.
-    pub(super) w: Option<u8>,
-    pub(super) mode: Mode,
-    /// The mode, if the client says which.
-    pub(super) strict: Option<bool>,
-    pub(super) compression: Option<Codec>,
-    pub(super) intent: Intent,
-    /// Whether it has to be told of newer writes: see [`Order::is_above`].
-    pub(super) is_above: bool,
-    pub(super) explain: bool,
-    pub(super) started: Instant,
-    pub(super) deadline: Instant,
+impl Fields<'_> {
+    pub(crate) fn value_len(&self) -> usize {
+        self.value.map_or(0, Bytes::len)
+    }
+
+    /// Checks the key and the size of the value against the keyspace, and returns the key.
+    pub(crate) fn validate_record(&self, keyspace: &Keyspace) -> Result<Key, Failure> {
+        let key = Key::new(keyspace.id(), self.key.clone()).map_err(|error| errors::key(&error))?;
+        let (bytes, max) = (self.value_len(), keyspace.value_bytes_max);
+        if bytes > max as usize {
+            return Err(errors::value_too_large(bytes, max, &keyspace.name));
+        }
+        Ok(key)
+    }
+
+    pub(crate) fn parse_request_id(&self) -> Result<RequestId, Failure> {
+        if self.action == Action::Touch {
+            return Ok(RequestId::default());
+        }
+        RequestId::from_slice(self.request_id).ok_or_else(|| {
+            errors::argument("the request id is not allowed", "it has 16 bytes, or none")
+        })
+    }
+}
+
+/// A validated write to a keyspace that is not linearizable.
+#[derive(Clone)]
+pub(crate) struct ValidatedWrite {
+    pub(crate) verb: &'static str,
+    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) keyspace: String,
+    pub(crate) key: Key,
+    pub(crate) quorum: Quorum,
+    /// W, if the request overrides it.
+    pub(crate) w: Option<u8>,
+    pub(crate) mode: Mode,
+    /// The mode, if the request overrides it.
+    strict: Option<bool>,
+    pub(crate) compression: Option<Codec>,
+    pub(crate) intent: Intent,
+    /// See [`Precedence::is_above`].
+    pub(crate) is_above: bool,
+    pub(crate) explain: bool,
+    pub(crate) started: Instant,
+    pub(crate) deadline: Instant,
 }
 
 impl ClientWrite {
-    /// The client's id for the write, or a new one: with it a retry through another node is known
-    /// as the same write.
-    pub(super) fn settle_id(&mut self) -> Result<RequestId, Failure> {
+    /// Decodes a write that another node forwarded.
+    pub(crate) fn from_call(call: CoordinateCall) -> Result<(Self, Precedence), Failure> {
+        let request = match call.write {
+            Some(coordinate_call::Write::Put(put)) => Self::Put(put),
+            Some(coordinate_call::Write::Delete(delete)) => Self::Delete(delete),
+            Some(coordinate_call::Write::Add(add)) => Self::Add(add),
+            Some(coordinate_call::Write::Touch(touch)) => Self::Touch(touch),
+            None => return Err(errors::argument("the forwarded write is empty", "")),
+        };
+        Ok((request, Precedence { rank: call.rank, is_above: call.is_above }))
+    }
+
+    /// Encodes the write for forwarding.
+    pub(crate) fn to_call(&self, precedence: Precedence, timeout: Duration) -> CoordinateCall {
+        use coordinate_call::Write;
+        let timeout_ms = timeout.as_millis().max(1) as u32;
+        let write = match self.clone() {
+            Self::Put(put) => Write::Put(PutRequest { timeout_ms, ..put }),
+            Self::Delete(delete) => Write::Delete(DeleteRequest { timeout_ms, ..delete }),
+            Self::Add(add) => Write::Add(AddRequest { timeout_ms, ..add }),
+            Self::Touch(touch) => Write::Touch(TouchRequest { timeout_ms, ..touch }),
+        };
+        CoordinateCall { write: Some(write), rank: precedence.rank, is_above: precedence.is_above }
+    }
+
+    /// The size of the key and the value, in bytes.
+    pub(crate) fn size(&self) -> usize {
+        let fields = self.fields();
+        fields.key.len() + fields.value_len()
+    }
+
+    /// Generates a request ID if the client sent none, so that all attempts are recognised as one write.
+    pub(crate) fn ensure_request_id(&mut self) {
         let id = match self {
-            Self::Put(request) => &mut request.request_id,
-            Self::Delete(request) => &mut request.request_id,
-            Self::Touch(_) => return Ok(RequestId::default()),
+            Self::Put(put) => &mut put.request_id,
+            Self::Delete(delete) => &mut delete.request_id,
+            Self::Add(add) => &mut add.request_id,
+            Self::Touch(_) => return,
         };
         if id.is_empty() {
             *id = clock::random_u128().to_be_bytes().to_vec().into();
         }
-        RequestId::from_slice(id).ok_or_else(|| {
-            errors::argument("the request id is not allowed", "it has 16 bytes, or none")
-        })
     }
 
-    pub(super) fn keyspace(&self) -> &str {
-        match self {
-            Self::Put(put) => &put.keyspace,
-            Self::Delete(delete) => &delete.keyspace,
-            Self::Touch(touch) => &touch.keyspace,
-        }
+    /// Whether the write has no context and must supersede the values that a get returns.
+    pub(crate) fn replaces_current_values(&self) -> bool {
+        let fields = self.fields();
+        fields.replace && fields.context.is_empty()
     }
 
-    fn has_condition(&self) -> bool {
-        match self {
-            Self::Put(put) => put.only_if != 0,
-            Self::Delete(delete) => delete.only_if != 0,
-            Self::Touch(_) => false,
-        }
-    }
-
-    /// Whether it supersedes what a get shows: the client has no context of its own.
-    pub(super) fn is_to_replace(&self) -> bool {
-        match self {
-            Self::Put(put) => put.replace && put.context.is_empty(),
-            Self::Delete(delete) => delete.replace && delete.context.is_empty(),
-            Self::Touch(_) => false,
-        }
-    }
-
-    /// From here on it is a write with this context like any other, whoever gets it and however often: a
-    /// second look might show, and erase, what was written after the first.
-    pub(super) fn supersede(
+    /// Fixes the context for all later attempts. A second read could return values that were written after
+    /// the first, and the write would then erase them.
+    pub(crate) fn supersede(
         &mut self,
         context: Bytes,
-        checked: &mut Checked,
+        write: &mut ValidatedWrite,
     ) -> Result<(), Failure> {
-        let seen = checked.cluster.sealer.open_seen(&checked.key, &context);
-        checked.intent.context = Some(seen.map_err(|error| errors::context(&error))?);
+        let seen = write.cluster.sealer.open_seen(&write.key, &context);
+        write.intent.context = Some(seen.map_err(|error| errors::context(&error))?);
         self.set_context(context);
         Ok(())
     }
 
-    pub(super) fn set_context(&mut self, context: Bytes) {
+    pub(crate) fn set_context(&mut self, context: Bytes) {
         match self {
             Self::Put(put) => put.context = context,
             Self::Delete(delete) => delete.context = context,
-            Self::Touch(_) => {}
+            Self::Add(_) | Self::Touch(_) => {}
         }
     }
 
-    /// With a failure that leaves it in doubt the client is told what makes the same request the same write.
-    pub(super) fn may_be_repeated(&self, failure: Failure) -> Failure {
-        let (context, request_id) = match self {
-            Self::Put(put) => (put.context.clone(), put.request_id.clone()),
-            Self::Delete(delete) => (delete.context.clone(), delete.request_id.clone()),
-            Self::Touch(_) => return failure,
-        };
-        errors::to_be_repeated(failure, context, request_id)
+    /// Adds the context and the request ID for a retry to a failure whose outcome is unknown.
+    pub(crate) fn with_retry_details(&self, failure: Failure) -> Failure {
+        let Fields { context, request_id, .. } = self.fields();
+        errors::to_be_repeated(failure, context.clone(), request_id.clone())
     }
 
-    fn fields(&self) -> Fields<'_> {
-        static NONE: Bytes = Bytes::new();
+    pub(crate) fn fields(&self) -> Fields<'_> {
+        static EMPTY: Bytes = Bytes::new();
+        let base = |verb, keyspace, key, timeout_ms| Fields {
+            verb,
+            action: Action::Write,
+            keyspace,
+            key,
+            value: Some(&EMPTY),
+            context: &EMPTY,
+            replace: false,
+            only_if: 0,
+            request_id: &EMPTY,
+            retry: false,
+            ttl_ms: None,
+            w: None,
+            strict: None,
+            timeout_ms,
+            explain: false,
+        };
         match self {
             Self::Put(put) => Fields {
                 verb: if put.adds.is_some() { "add" } else { "put" },
                 action: put.adds.map_or(Action::Write, Action::Add),
+                keyspace: &put.keyspace,
                 key: &put.key,
                 value: Some(&put.value),
                 context: &put.context,
+                replace: put.replace,
+                only_if: put.only_if,
+                request_id: &put.request_id,
+                retry: put.retry,
                 ttl_ms: put.ttl_ms,
                 w: put.w,
                 strict: put.strict,
@@ -181,53 +248,48 @@ impl ClientWrite {
                 explain: put.explain,
             },
             Self::Delete(delete) => Fields {
-                verb: "delete",
-                action: Action::Write,
-                key: &delete.key,
                 value: None,
                 context: &delete.context,
-                ttl_ms: None,
+                replace: delete.replace,
+                only_if: delete.only_if,
+                request_id: &delete.request_id,
+                retry: delete.retry,
                 w: delete.w,
                 strict: delete.strict,
-                timeout_ms: delete.timeout_ms,
                 explain: delete.explain,
+                ..base("delete", &delete.keyspace, &delete.key, delete.timeout_ms)
+            },
+            Self::Add(add) => Fields {
+                action: Action::Add(add.by),
+                request_id: &add.request_id,
+                retry: add.retry,
+                ttl_ms: add.ttl_ms,
+                ..base("add", &add.keyspace, &add.key, add.timeout_ms)
             },
             Self::Touch(touch) => Fields {
-                verb: "touch",
                 action: Action::Touch,
-                key: &touch.key,
-                value: Some(&NONE),
-                context: &NONE,
                 ttl_ms: touch.ttl_ms,
-                w: None,
-                strict: None,
-                timeout_ms: touch.timeout_ms,
-                explain: false,
+                ..base("touch", &touch.keyspace, &touch.key, touch.timeout_ms)
             },
         }
     }
 
     /// Validates the write against its keyspace and the cluster's protocol level.
-    pub(super) fn check(
+    pub(crate) fn validate(
         &self,
         node: &Node,
-        request: RequestId,
-        order: Order,
+        precedence: Precedence,
         started: Instant,
-    ) -> Result<Checked, Failure> {
+    ) -> Result<ValidatedWrite, Failure> {
         let cluster = node.cluster()?;
         let fields = self.fields();
         let Fields { verb, action, value, context, mut w, mut strict, explain, .. } = fields;
-        let keyspace = cluster.keyspace(self.keyspace())?.clone();
-        if self.has_condition() {
+        let keyspace = cluster.keyspace(fields.keyspace)?.clone();
+        let request = fields.parse_request_id()?;
+        if fields.only_if != 0 || matches!(self, Self::Add(_)) {
             return Err(errors::not_linearizable(&keyspace.name));
         }
-        let key =
-            Key::new(keyspace.id(), fields.key.clone()).map_err(|error| errors::key(&error))?;
-        let bytes = value.map_or(0, Bytes::len);
-        if bytes > keyspace.value_bytes_max as usize {
-            return Err(errors::value_too_large(bytes, keyspace.value_bytes_max, &keyspace.name));
-        }
+        let key = fields.validate_record(&keyspace)?;
         if action == Action::Touch && keyspace.ttl_max_ms > 0 {
             // Otherwise a minority could keep a replaced value alive until its replacement is forgotten.
             (w, strict) = (Some(keyspace.w.max(keyspace.n / 2 + 1).into()), Some(true));
@@ -236,9 +298,9 @@ impl ClientWrite {
         let quorum = quorum.map_err(|error| errors::quorum_invalid(&error))?;
         let seen = cluster.sealer.open_seen(&key, context);
         let seen = seen.map_err(|error| errors::context(&error))?;
-        let newest_wins = keyspace.conflicts == Conflicts::Newest;
+        let is_lww = keyspace.conflicts == Conflicts::Newest;
         let is_add = matches!(action, Action::Add(_));
-        if is_add && newest_wins {
+        if is_add && is_lww {
             return Err(errors::no_sums(&keyspace.name));
         }
         let ttl = value.map_or(Ok(None), |_| ttl_ms(&keyspace, fields.ttl_ms))?;
@@ -254,10 +316,10 @@ impl ClientWrite {
             value: value.cloned().map(Value::Plain),
             request,
             checksum: value_checksum(key.bytes(), value.map(|value| &value[..])),
-            rank: newest_wins.then_some(Rank(order.rank)),
+            rank: is_lww.then_some(Rank(precedence.rank)),
             ends_ms: ttl.map(|ttl_ms| clock::now_ms() + ttl_ms),
         };
-        let blind_delete = value.is_none() && context.is_empty() && !newest_wins;
+        let blind_delete = value.is_none() && context.is_empty() && !is_lww;
         let intent = Intent {
             action,
             context: (!blind_delete).then_some(seen),
@@ -265,7 +327,7 @@ impl ClientWrite {
             uses_metadata: node.has_feature(Feature::ObjectMetadata),
             read: None,
         };
-        Ok(Checked {
+        Ok(ValidatedWrite {
             verb,
             cluster,
             key,
@@ -277,26 +339,11 @@ impl ClientWrite {
             keyspace: keyspace.name,
             intent,
             // A touch has no rank of its own, so a newer write simply wins.
-            is_above: order.is_above || action == Action::Touch,
+            is_above: precedence.is_above || action == Action::Touch,
             explain,
             started,
             deadline: deadline(started, fields.timeout_ms),
         })
-    }
-
-    pub(super) fn forwarded(&self, checked: &Checked, timeout: Duration) -> CoordinateCall {
-        let timeout_ms = timeout.as_millis().max(1) as u32;
-        let write = match self {
-            Self::Put(put) => coordinate_call::Write::Put(PutRequest { timeout_ms, ..put.clone() }),
-            Self::Delete(delete) => {
-                coordinate_call::Write::Delete(DeleteRequest { timeout_ms, ..delete.clone() })
-            }
-            Self::Touch(touch) => {
-                coordinate_call::Write::Touch(TouchRequest { timeout_ms, ..touch.clone() })
-            }
-        };
-        let rank = checked.intent.record.rank.map_or(0, |rank| rank.0);
-        CoordinateCall { write: Some(write), rank, is_above: checked.is_above }
     }
 }
 
@@ -308,10 +355,9 @@ fn mode(strict: Option<bool>, keyspace: &Keyspace) -> Mode {
     }
 }
 
-impl Checked {
-    /// Goes on with what is known by now of the layouts: N, W and mode may be others there. A W that
-    /// the client asked for and that has become too large is all there are.
-    pub(super) fn goes_on_with(&mut self, cluster: Arc<Cluster>) {
+impl ValidatedWrite {
+    /// Switches to a newer layout, in which N, W and the mode may differ. A requested W is capped at N.
+    pub(crate) fn adopt_layout(&mut self, cluster: Arc<Cluster>) {
         if let Some(keyspace) = cluster.layout.keyspace_by_id(self.key.keyspace()) {
             let needed = self.w.unwrap_or(keyspace.w).min(keyspace.n);
             self.quorum = Quorum { n: keyspace.n, needed };
@@ -320,8 +366,8 @@ impl Checked {
         self.cluster = cluster;
     }
 
-    /// The context of what a get shows now. Half of the time is for that.
-    pub(super) async fn context_to_replace(
+    /// Reads the context of the key's current values, within half of the remaining time.
+    pub(crate) async fn read_current_context(
         &self,
         node: &Arc<Node>,
     ) -> Result<Option<Bytes>, Failure> {
@@ -336,36 +382,40 @@ impl Checked {
         shown.map_err(errors::not_seen)
     }
 
-    /// Whether it covers what its coordinator holds, whatever that is.
+    pub(crate) fn precedence(&self) -> Precedence {
+        let rank = self.intent.record.rank.map_or(0, |rank| rank.0);
+        Precedence { rank, is_above: self.is_above }
+    }
+
+    /// Whether the write deletes whatever its coordinator holds.
     fn is_blind_delete(&self) -> bool {
         self.intent.context.is_none()
     }
 
-    /// Whether it may wait for nodes that have just been made members, as long as there is time to
-    /// tell the client that they did not come.
-    pub(super) fn may_wait(&self) -> bool {
-        self.has_time() && self.cluster.peers.values().any(|peer| peer.is_new())
+    /// Whether a new member is still connecting, and there is time to wait for it.
+    pub(crate) fn may_wait_for_new_members(&self) -> bool {
+        self.has_half_its_time() && self.cluster.peers.values().any(|peer| peer.is_new())
     }
 
-    /// Whether less than half of its time is over.
-    pub(super) fn has_time(&self) -> bool {
+    /// Whether more than half of the timeout remains.
+    pub(crate) fn has_half_its_time(&self) -> bool {
         self.deadline.saturating_duration_since(clock::now()) > self.started.elapsed()
     }
 
-    /// Who has a part in it, by the layouts as they are known.
-    pub(super) fn parties(&self) -> Result<Parties, Failure> {
+    /// The replica sets of the key under the active layouts.
+    pub(crate) fn parties(&self) -> Result<Parties, Failure> {
         let (keyspace, token) = (self.key.keyspace(), self.key.token());
         let parties = preference::parties(&self.cluster.history, keyspace, token, self.w);
         parties.ok_or_else(errors::layout_stale)
     }
 
-    /// What it knows of the layouts, given who has a part in it.
-    pub(super) fn known(&self, parties: &Parties) -> Known {
+    /// The layouts that these replica sets are based on.
+    pub(crate) fn known(&self, parties: &Parties) -> Known {
         Known { newest: self.cluster.layout.id(), sets: parties.sets.clone().into() }
     }
 
-    /// What decides who coordinates it.
-    pub(super) fn writer<'a>(
+    /// The inputs to the choice of a coordinator.
+    pub(crate) fn writer<'a>(
         &self,
         node: &Node,
         parties: &'a Parties,
@@ -382,14 +432,20 @@ impl Checked {
         }
     }
 
-    /// Whether another member can be sent requests.
-    pub(super) fn reaches(&self, uid: Uid) -> bool {
+    /// The replicas to forward the write to, in order of preference.
+    pub(crate) fn coordinators(&self, node: &Node, parties: &Parties) -> Vec<Uid> {
+        self.writer(node, parties, false)
+            .order(|uid| rank(node, &self.cluster, uid, Peer::write_us))
+    }
+
+    /// Whether another member is reachable.
+    pub(crate) fn reaches(&self, uid: Uid) -> bool {
         self.cluster.peers.get(&uid).is_some_and(|peer| peer.is_usable())
     }
 
-    /// Makes this node's copy whole first, if the write covers what that holds: of a damaged one it would
-    /// cover nothing, and leave the others' values as they are.
-    pub(super) async fn settle_copy(&self, node: &Arc<Node>) -> Result<(), Failure> {
+    /// Repairs a corrupt local copy before a blind delete. The delete would otherwise cover nothing, and
+    /// leave the values on the other replicas.
+    pub(crate) async fn repair_local_copy(&self, node: &Arc<Node>) -> Result<(), Failure> {
         if self.is_blind_delete() {
             let until = corrupt::patience(self.deadline);
             Box::pin(corrupt::copy(node, &self.key, Lane::Requests, until)).await?;
@@ -397,27 +453,47 @@ impl Checked {
         Ok(())
     }
 
-    /// Whether a replica takes this write: one with a full disk takes deletes.
-    pub(super) fn is_taken_by(&self, peer: &Peer) -> bool {
-        match self.is_put() {
-            true => peer.takes_puts(),
-            false => peer.is_usable(),
-        }
+    /// Whether a replica accepts this write. A replica with a full disk accepts only deletes.
+    pub(crate) fn is_accepted_by(&self, peer: &Peer) -> bool {
+        if self.is_put() { peer.takes_puts() } else { peer.is_usable() }
     }
 
-    pub(super) fn is_put(&self) -> bool {
+    pub(crate) fn is_put(&self) -> bool {
         self.intent.record.value.is_some()
     }
 
-    /// What the write sets out with at this node.
-    pub(super) fn spec(&self, node: &Node, parties: &Parties) -> WriteSpec {
+    /// The input of the replication state machine, with this node as the coordinator.
+    pub(crate) fn spec(&self, node: &Node, parties: &Parties) -> WriteSpec {
         let place = (&*self.cluster.layout, self.key.keyspace(), self.key.token());
-        let takes = |uid| self.cluster.peers.get(&uid).is_some_and(|peer| self.is_taken_by(peer));
-        route::write_spec(place, (node.uid, parties, self.mode), takes)
+        let accepts = |uid| self.cluster.peers.get(&uid).is_some_and(|it| self.is_accepted_by(it));
+        route::write_spec(place, (node.uid, parties, self.mode), accepts)
     }
+}
 
-    /// The context for the reply.
-    pub(super) fn seal(&self, seen: &Seen) -> Bytes {
-        self.cluster.sealer.seal_seen(&self.key, seen)
-    }
+/// The error for a write that is rejected before anything is stored, because too few replicas accept it.
+pub(crate) fn too_few_replicas(
+    cluster: &Cluster,
+    (verb, key): (&str, &Key),
+    parties: &Parties,
+    needed: u8,
+    started: Instant,
+) -> Failure {
+    let replicas = parties.homes.iter().map(|uid| {
+        let peer = cluster.peers.get(uid).filter(|peer| !peer.takes_puts());
+        ReplicaAnswer {
+            node: cluster.name_of(*uid),
+            verdict: replica_answer::Verdict::NotAsked.into(),
+            error: peer.map(|peer| peer.why_not()).unwrap_or_default(),
+            ..Default::default()
+        }
+    });
+    errors::quorum_unmet(Unmet {
+        verb,
+        key: key.bytes(),
+        quorum: ("W", needed),
+        acks: Vec::new(),
+        replicas: replicas.collect(),
+        waited_ms: started.elapsed().as_millis(),
+        outcome: Some(Outcome::NotApplied),
+    })
 }

@@ -1,6 +1,6 @@
 //! The gets of a batch.
 
-use super::{ALONE_AT_ONCE, TOGETHER_MAX};
+use super::{CALL_KEYS_MAX, CONCURRENCY_MAX};
 use crate::response::{self, Purpose};
 use crate::{get, value};
 use bytes::Bytes;
@@ -93,7 +93,7 @@ impl Reader {
         ended.extend(found);
         alone.extend(not_plain);
         let alone = stream::iter(alone).map(|asked| self.alone(asked));
-        ended.extend(alone.buffer_unordered(ALONE_AT_ONCE).collect::<Vec<Ended>>().await);
+        ended.extend(alone.buffer_unordered(CONCURRENCY_MAX).collect::<Vec<Ended>>().await);
         ended.sort_by_key(|(at, _)| *at);
         let mut bytes = 0;
         let fits = |(place, (at, outcome)): &(usize, Ended)| {
@@ -129,7 +129,7 @@ impl Reader {
             let parts = |(on, places): (&Uid, &Vec<usize>)| {
                 let part =
                     |places: &[usize]| self.ask(*on, places.iter().map(key).collect(), places);
-                places.chunks(TOGETHER_MAX).map(part).collect::<Vec<_>>()
+                places.chunks(CALL_KEYS_MAX).map(part).collect::<Vec<_>>()
             };
             asks.iter().flat_map(parts).collect::<Vec<_>>()
         };
@@ -185,7 +185,7 @@ impl Reader {
     fn late_after(&self, keys: usize) -> Duration {
         let usual_us = |peer: &Peer| match peer.read_us() {
             0 => LONG_US,
-            one_us => one_us * keys.min(TOGETHER_MAX) as u64,
+            one_us => one_us * keys.min(CALL_KEYS_MAX) as u64,
         };
         let peers: Vec<Uid> = self.cluster.peers.keys().copied().collect();
         hedge_after(&self.cluster, &peers, usual_us)

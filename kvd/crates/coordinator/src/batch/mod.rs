@@ -1,84 +1,107 @@
-//! Many puts or gets at once, each with an outcome of its own.
+//! Batches of puts or gets, in which each key has its own result.
 //!
-//! They go together: one job for the disk, one call to each replica. Puts of keys that this node is no replica
-//! of go to nodes that are, one call to each, and from there on likewise. That is how it goes while all is well.
-//! Whatever it is not well for goes on by itself, as any other request: puts with the objects that were made,
-//! so that none is made twice.
+//! Keys share one storage job and one call to each replica. Puts of keys that this node does not replicate
+//! are forwarded with one call to each coordinator. A key that needs more than that, for example because a
+//! replica failed or data is moving, continues as a single request.
 
-mod forward;
 mod gets;
 mod puts;
-mod sending;
 
 use crate::response::Purpose;
+use crate::write::ClientWrite;
 use kvd_cluster::node::{Node, deadline};
 use kvd_net::errors::{self, Failure};
-use proto::v1::{GetManyReply, GetManyRequest, PutRequest, WriteReply};
-use puts::Asked;
+use proto::v1::{
+    CoordinateManyAnswer, CoordinateManyCall, GetManyReply, GetManyRequest, PutOutcome, PutRequest,
+    WriteReply, answer, put_outcome,
+};
+use puts::Item;
 use std::sync::Arc;
 use std::time::Instant;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// Keys of one batch, at most.
+/// The maximum number of keys in a batch.
 pub const KEYS_MAX: usize = 1024;
 
-/// Keys that go together, at most: whoever comes after them does not wait for long.
-const TOGETHER_MAX: usize = 256;
+/// The maximum number of keys in one call to a replica, which limits the delay for other requests.
+const CALL_KEYS_MAX: usize = 256;
 
-/// Requests of a batch that go by themselves, at a time.
-const ALONE_AT_ONCE: usize = 64;
+/// The maximum number of keys of a group that run concurrently as single requests.
+const CONCURRENCY_MAX: usize = 64;
 
-/// Batches worked on at once, at most. More wait for their turn.
+/// The maximum number of batches in progress. Further batches wait.
 const BATCHES_MAX: usize = 16;
 
-/// A node's batches.
+/// The batch executor of a node.
 pub struct Batches {
     node: Arc<Node>,
-    turns: Semaphore,
+    permits: Semaphore,
 }
 
 impl Batches {
-    /// Of this node.
+    /// Creates the executor.
     pub fn new(node: &Arc<Node>) -> Arc<Self> {
-        Arc::new(Self { node: Arc::clone(node), turns: Semaphore::new(BATCHES_MAX) })
+        Arc::new(Self { node: Arc::clone(node), permits: Semaphore::new(BATCHES_MAX) })
     }
 
-    /// Stores many values, as was asked at `started`. What became of each, in their order.
+    /// Stores several values and returns their results in order. `started` is the time at which the request
+    /// arrived.
     pub async fn put(
         &self,
         puts: Vec<PutRequest>,
         timeout_ms: u32,
         started: Instant,
     ) -> Result<Vec<Result<WriteReply, Failure>>, Failure> {
-        is_allowed(puts.len())?;
-        let _turn = self.turn(deadline(started, timeout_ms)).await?;
-        let puts = puts.into_iter().enumerate().map(|(at, put)| Asked {
-            at,
-            put: PutRequest { timeout_ms, explain: false, ..put },
-            order: None,
+        check_size(puts.len())?;
+        let _permit = self.acquire(deadline(started, timeout_ms)).await?;
+        let items = puts.into_iter().enumerate().map(|(index, put)| {
+            let request = ClientWrite::Put(PutRequest { timeout_ms, explain: false, ..put });
+            Item { index, request, forwarded: None, started }
         });
-        Ok(puts::put_all(&self.node, puts.collect(), started).await)
+        Ok(puts::put_all(&self.node, items.collect()).await)
     }
 
-    /// Every live value of many keys, asked for at `started`.
+    /// Coordinates puts that another node forwarded. They are not forwarded again.
+    pub async fn coordinate(&self, call: CoordinateManyCall) -> Result<answer::Body, Failure> {
+        check_size(call.writes.len())?;
+        let admitted = self.node.intake.admit()?;
+        let mut items = Vec::with_capacity(call.writes.len());
+        for (index, write) in call.writes.into_iter().enumerate() {
+            let (request @ ClientWrite::Put(_), precedence) = ClientWrite::from_call(write)? else {
+                return Err(errors::argument("the forwarded writes are not all puts", ""));
+            };
+            let forwarded = Some(precedence);
+            items.push(Item { index, request, forwarded, started: admitted.since });
+        }
+        let outcomes = puts::put_all(&self.node, items).await.into_iter().map(|result| {
+            let outcome = match result {
+                Ok(reply) => put_outcome::Outcome::Stored(reply),
+                Err(failure) => put_outcome::Outcome::Failed(*failure),
+            };
+            PutOutcome { outcome: Some(outcome) }
+        });
+        Ok(answer::Body::CoordinateMany(CoordinateManyAnswer { outcomes: outcomes.collect() }))
+    }
+
+    /// Reads the live values of several keys.
     pub async fn get(
         &self,
         request: GetManyRequest,
         started: Instant,
     ) -> Result<GetManyReply, Failure> {
-        is_allowed(request.keys.len())?;
-        let _turn = self.turn(deadline(started, request.timeout_ms)).await?;
+        check_size(request.keys.len())?;
+        let _permit = self.acquire(deadline(started, request.timeout_ms)).await?;
         gets::get_all(Purpose::Show, &self.node, request, started).await
     }
 
-    async fn turn(&self, until: Instant) -> Result<SemaphorePermit<'_>, Failure> {
-        let turn = tokio::time::timeout_at(until.into(), self.turns.acquire()).await;
-        let turn = turn.ok().and_then(Result::ok);
-        turn.ok_or_else(|| errors::overloaded("too many batches wait for their turn"))
+    async fn acquire(&self, deadline: Instant) -> Result<SemaphorePermit<'_>, Failure> {
+        let permit = tokio::time::timeout_at(deadline.into(), self.permits.acquire()).await;
+        let permit = permit.ok().and_then(Result::ok);
+        permit.ok_or_else(|| errors::overloaded("too many batches wait for their turn"))
     }
 }
 
-fn is_allowed(keys: usize) -> Result<(), Failure> {
+fn check_size(keys: usize) -> Result<(), Failure> {
     match keys {
         ..=KEYS_MAX => Ok(()),
         _ => Err(errors::argument(

@@ -1,226 +1,152 @@
-//! The puts of a batch: which of them go together, and where.
+//! The puts of a batch: grouping by coordinator, and the fallback to single puts.
 
-use super::forward::{Forwarded, forward};
-use super::sending::{Ready, put_together};
-use super::{ALONE_AT_ONCE, TOGETHER_MAX, gets};
-use crate::put::{self, above_all};
+use super::{CALL_KEYS_MAX, CONCURRENCY_MAX, gets};
+use crate::forward::Forwarder;
+use crate::replication::{self, Batched, Plan};
 use crate::response::Purpose;
-use crate::write::{Checked, ClientWrite, Order};
-use futures_util::future::join_all;
+use crate::write::{ClientWrite, Precedence, ValidatedWrite};
+use crate::{put, value};
+use futures_util::future::{BoxFuture, FutureExt, join_all};
 use futures_util::stream::{self, StreamExt};
-use kvd_cluster::node::peer::Peer;
 use kvd_cluster::node::{Node, deadline};
-use kvd_cluster::replica::selection::rank;
 use kvd_cluster::store_errors::store_failure;
-use kvd_core::id::{KeyspaceId, RequestId, Uid};
+use kvd_core::id::{KeyspaceId, Uid};
 use kvd_core::placement::layout::Conflicts;
-use kvd_core::placement::preference::Parties;
 use kvd_core::quorum::route::Coordinator;
-use kvd_core::quorum::write::{Write, WriteStep};
+use kvd_core::quorum::write::Write;
 use kvd_core::value::Value;
 use kvd_core::version::object::WriteRefused;
+use kvd_core::version::vector::Actor;
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
 use kvd_storage::StoreError;
-use proto::v1::{
-    CoordinateCall, GetManyRequest, PutRequest, WriteReply, coordinate_call, get_outcome,
-};
+use proto::v1::{GetManyRequest, WriteReply, get_outcome};
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::Instant;
 
-/// Larger values go by themselves: what they cost is their bytes, and they would hold up the others.
+/// A larger value is written individually, because grouping saves little and it would delay the others.
 const VALUE_BYTES_MAX: usize = 64 * 1024;
 
-/// Bytes of values that go together, at most.
-const TOGETHER_BYTES_MAX: usize = 512 * 1024;
+/// The maximum size of the values in one call to a replica.
+const CALL_BYTES_MAX: usize = 512 * 1024;
 
-/// What became of the put in this place of the batch.
-pub(super) type Ended = (usize, Result<WriteReply, Failure>);
-
-/// One put of a batch, and its place there.
-pub(super) struct Asked {
-    pub(super) at: usize,
-    pub(super) put: PutRequest,
-    /// How new it is, as the node says that forwarded it; `None`: it came from a client.
-    pub(super) order: Option<Order>,
-}
-
-/// The same, once it is known that it goes with others: what its outcome needs.
-pub(super) struct OnePut {
-    at: usize,
+/// One put of a batch.
+pub(super) struct Item {
+    /// The position in the batch.
+    pub(super) index: usize,
     pub(super) request: ClientWrite,
-    id: RequestId,
-    started: Instant,
-    /// Another node sent it here: that one sees to what follows.
-    is_forwarded: bool,
+    /// The precedence that the forwarding node assigned, or `None` if the put came from a client.
+    pub(super) forwarded: Option<Precedence>,
+    pub(super) started: Instant,
 }
 
-impl OnePut {
-    /// Its outcome, for a client once it is above all that was acknowledged before it began.
-    pub(super) async fn ends(
-        self,
-        node: &Arc<Node>,
-        mut outcome: Result<WriteReply, Failure>,
-    ) -> Ended {
-        if !self.is_forwarded {
-            outcome = above_all(node, &self.request, self.id, outcome, self.started).await;
-        }
-        match outcome {
-            Err(failure) => self.failed(node, failure),
-            Ok(reply) => {
-                if !self.is_forwarded {
-                    node.stats.puts.add();
-                    node.stats.put_latency.add(self.started.elapsed());
-                }
-                (self.at, Ok(reply))
-            }
-        }
-    }
+/// The index and the result of an item.
+type Completed = (usize, Result<WriteReply, Failure>);
 
-    /// It came to nothing, or nobody knows.
-    pub(super) fn failed(self, node: &Node, failure: Failure) -> Ended {
-        let failure = self.request.may_be_repeated(failure);
-        if !self.is_forwarded {
-            node.stats.puts.add();
-            node.stats.count_failure(&failure);
-        }
-        (self.at, Err(failure))
-    }
-
-    /// Handles a refusal by this node's store. A put that needs a read of the replicas is retried on its
-    /// own, by the node that received it from the client.
-    pub(super) async fn refused(self, node: &Arc<Node>, error: StoreError) -> Ended {
-        match error {
-            StoreError::Refused(WriteRefused::NeedsRead) if !self.is_forwarded => {
-                Box::pin(self.goes_alone(node, false)).await
-            }
-            error => self.failed(node, store_failure(&error)),
-        }
-    }
-
-    /// Sends it on as any other request, which may be the second time if `was_sent`.
-    pub(super) async fn goes_alone(self, node: &Arc<Node>, was_sent: bool) -> Ended {
-        let ClientWrite::Put(again) = &self.request else { unreachable!("it is a put") };
-        let outcome = put::put(node, again.clone(), self.started).await;
-        let in_doubt = |failure| match was_sent {
-            true => self.request.may_be_repeated(errors::in_doubt(failure)),
-            false => failure,
-        };
-        (self.at, outcome.map_err(in_doubt))
-    }
+/// The first step of an item.
+enum Route {
+    /// This node coordinates the put as part of a group.
+    Local(Box<Plan>),
+    /// The given replica coordinates the put as part of a group.
+    Forward(Uid, Box<ValidatedWrite>),
+    Individual,
 }
 
-enum Way {
-    /// This node makes it, with others.
-    Here(Box<Ready>),
-    /// A replica does, with others: this node is none.
-    There(Uid, Box<Forwarded>),
-    Alone(Box<Asked>),
+/// The work that remains for an item after the work of its group.
+enum Remaining {
+    /// The whole write, as a single put.
+    Write,
+    /// The same after a failed attempt to forward it.
+    Retry(Forwarder),
+    /// The replication, if it is unfinished.
+    Replication(Batched),
+    Nothing(Result<WriteReply, Failure>),
 }
 
-/// Puts of one key are made in their order, each when the one before it has ended.
+/// Executes the puts and returns their results in order. Puts of the same key run sequentially.
 pub(super) async fn put_all(
     node: &Arc<Node>,
-    mut rest: Vec<Asked>,
-    started: Instant,
+    mut items: Vec<Item>,
 ) -> Vec<Result<WriteReply, Failure>> {
-    let mut ended: Vec<Ended> = Vec::with_capacity(rest.len());
-    while !rest.is_empty() {
+    let mut completed = Vec::with_capacity(items.len());
+    while !items.is_empty() {
         let mut keys = HashSet::new();
-        let is_first = |Asked { put, .. }: &Asked| {
+        let is_first = |item: &Item| {
+            let put = item.request.fields();
             // The default keyspace has two names.
-            let keyspace = if put.keyspace == "default" { "" } else { &put.keyspace };
+            let keyspace = if put.keyspace == "default" { "" } else { put.keyspace };
             keys.insert((keyspace.to_owned(), put.key.clone()))
         };
-        let (round, later) = rest.into_iter().partition(is_first);
-        ended.extend(put_round(node, round, started).await);
-        rest = later;
+        let (round, later) = items.into_iter().partition(is_first);
+        completed.extend(put_distinct_keys(node, round).await.into_iter().flatten());
+        items = later;
     }
-    ended.sort_by_key(|(at, _)| *at);
-    ended.into_iter().map(|(_, outcome)| outcome).collect()
+    completed.sort_by_key(|(index, _)| *index);
+    completed.into_iter().map(|(_, result)| result).collect()
 }
 
-/// Puts of as many keys.
-async fn put_round(node: &Arc<Node>, mut puts: Vec<Asked>, started: Instant) -> Vec<Ended> {
-    see_first(node, &mut puts, started).await;
-    let mut ended: Vec<Ended> = Vec::with_capacity(puts.len());
-    let (mut here, mut there) = (BTreeMap::<KeyspaceId, _>::new(), BTreeMap::<Uid, _>::new());
-    let mut alone = Vec::new();
-    for asked in puts {
-        let at = asked.at;
-        match way(node, asked, started) {
-            Ok(Way::Here(ready)) => {
-                here.entry(ready.checked.key.keyspace()).or_insert_with(Vec::new).push(*ready);
+async fn put_distinct_keys(node: &Arc<Node>, mut items: Vec<Item>) -> Vec<Vec<Completed>> {
+    read_contexts(node, &mut items).await;
+    let mut local = BTreeMap::<KeyspaceId, Vec<(Item, Plan)>>::new();
+    let mut forwarded = BTreeMap::<Uid, Vec<(Item, ValidatedWrite)>>::new();
+    let mut individual = Vec::new();
+    for mut item in items {
+        item.request.ensure_request_id();
+        match route(node, &item) {
+            Ok(Route::Local(plan)) => {
+                local.entry(plan.write.key.keyspace()).or_default().push((item, *plan));
             }
-            Ok(Way::There(to, put)) => there.entry(to).or_insert_with(Vec::new).push(*put),
-            Ok(Way::Alone(asked)) => alone.push(*asked),
-            Err(failure) => ended.push((at, Err(failure))),
+            Ok(Route::Forward(to, write)) => forwarded.entry(to).or_default().push((item, *write)),
+            Ok(Route::Individual) => individual.push((item, Remaining::Write)),
+            Err(failure) => individual.push((item, Remaining::Nothing(Err(failure)))),
         }
     }
-    let here = here.into_values().flat_map(|group| in_parts(group, |ready| &ready.checked));
-    let here = join_all(here.map(|part| Box::pin(put_together(node, part))));
-    let there = there.into_iter().flat_map(|(to, group)| {
-        in_parts(group, |put| &put.checked).into_iter().map(move |part| (to, part))
-    });
-    let there = join_all(there.map(|(to, part)| Box::pin(forward(node, to, part))));
-    let alone = stream::iter(alone)
-        .map(|asked| put_alone(node, asked, started))
-        .buffer_unordered(ALONE_AT_ONCE)
-        .collect::<Vec<Ended>>();
-    let (here, there, alone) = tokio::join!(here, there, alone);
-    ended.extend(here.into_iter().chain(there).flatten());
-    ended.extend(alone);
-    ended
+    let mut groups: Vec<BoxFuture<'_, Vec<(Item, Remaining)>>> = Vec::new();
+    for puts in local.into_values().flat_map(split) {
+        groups.push(coordinate_group(node, puts).boxed());
+    }
+    for (replica, puts) in forwarded {
+        groups.extend(split(puts).into_iter().map(|puts| forward_group(replica, puts).boxed()));
+    }
+    groups.push(std::future::ready(individual).boxed());
+    join_all(groups.into_iter().map(|group| complete_group(node, group))).await
 }
 
-/// As any other request.
-async fn put_alone(node: &Arc<Node>, Asked { at, put, order }: Asked, started: Instant) -> Ended {
-    let outcome = match order {
-        None => put::put(node, put, started).await,
-        Some(Order { rank, is_above }) => {
-            let write = Some(coordinate_call::Write::Put(put));
-            put::coordinate(node, CoordinateCall { write, rank, is_above }).await
-        }
-    };
-    (at, outcome)
-}
-
-/// Puts that are to replace what a get shows get the context of that, read together. Whatever cannot be read so
-/// stays as it is, and is read by itself. Who forwards a put has looked already.
-async fn see_first(node: &Arc<Node>, puts: &mut [Asked], started: Instant) {
+/// Reads the contexts for puts that replace the current values, with one batch of gets per keyspace. A put
+/// whose read fails is left unchanged and reads its key itself. A forwarded put already has its context.
+async fn read_contexts(node: &Arc<Node>, items: &mut [Item]) {
     let Ok(cluster) = node.cluster() else { return };
-    let mut keyspaces = BTreeMap::<String, Vec<usize>>::new();
-    for (place, Asked { put, order, .. }) in puts.iter().enumerate() {
-        if !put.replace || !put.context.is_empty() || order.is_some() {
-            continue;
-        }
-        let keyspace = cluster.keyspace(&put.keyspace);
-        if keyspace.is_ok_and(|it| it.conflicts == Conflicts::Siblings) {
-            keyspaces.entry(put.keyspace.clone()).or_default().push(place);
+    let mut keyspaces = BTreeMap::<String, Vec<&mut Item>>::new();
+    for item in items {
+        let name = item.request.fields().keyspace;
+        if item.forwarded.is_none()
+            && item.request.replaces_current_values()
+            && cluster.keyspace(name).is_ok_and(|it| it.conflicts == Conflicts::Siblings)
+        {
+            keyspaces.entry(name.to_owned()).or_default().push(item);
         }
     }
-    for (keyspace, mut places) in keyspaces {
-        // A reply tells of some of them, at least one.
-        while !places.is_empty() {
-            let keys = places.iter().map(|place| puts[*place].put.key.clone()).collect();
-            // Half of what is left, so that there is time for the put.
-            let until = deadline(started, puts[places[0]].put.timeout_ms);
-            let left = until.saturating_duration_since(clock::now()) / 2;
-            let (timeout_ms, started) = (left.as_millis().max(1) as u32, clock::now());
+    for (keyspace, mut items) in keyspaces {
+        // A reply may cover only the first keys.
+        while let Some(first) = items.first() {
+            let keys = items.iter().map(|item| item.request.fields().key.clone()).collect();
+            let until = deadline(first.started, first.request.fields().timeout_ms);
+            // The other half is for the puts.
+            let timeout = until.saturating_duration_since(clock::now()) / 2;
+            let timeout_ms = timeout.as_millis().max(1) as u32;
             let request = GetManyRequest { keyspace: keyspace.clone(), keys, r: None, timeout_ms };
-            let Ok(found) = gets::get_all(Purpose::Replace, node, request, started).await else {
-                break;
-            };
-            if found.outcomes.is_empty() {
+            let reply = gets::get_all(Purpose::Replace, node, request, clock::now()).await;
+            let outcomes = reply.map(|reply| reply.outcomes).unwrap_or_default();
+            if outcomes.is_empty() {
                 break;
             }
-            for (place, outcome) in places.drain(..found.outcomes.len()).zip(found.outcomes) {
+            for (item, outcome) in items.drain(..outcomes.len()).zip(outcomes) {
                 // A counter's context can become stale, and only a single put reads the key again.
                 if let Some(get_outcome::Outcome::Found(reply)) = outcome.outcome
                     && !reply.siblings.iter().any(|sibling| sibling.is_counter)
+                    && let ClientWrite::Put(put) = &mut item.request
                 {
-                    let put = &mut puts[place].put;
                     (put.replace, put.context) = (false, reply.context);
                 }
             }
@@ -228,70 +154,164 @@ async fn see_first(node: &Arc<Node>, puts: &mut [Asked], started: Instant) {
     }
 }
 
-/// It goes with others as long as no copies move, and nobody stands in for a replica.
-fn way(node: &Arc<Node>, asked: Asked, started: Instant) -> Result<Way, Failure> {
-    let Asked { at, put, order } = asked;
-    let is_linearizable = node.cluster()?.keyspace(&put.keyspace)?.is_linearizable();
-    if is_linearizable || put.value.len() > VALUE_BYTES_MAX {
-        return Ok(Way::Alone(Box::new(Asked { at, put, order })));
+/// A put joins a group if it needs no read and no fallback, and no data is moving.
+fn route(node: &Node, item: &Item) -> Result<Route, Failure> {
+    let (put, is_forwarded) = (item.request.fields(), item.forwarded.is_some());
+    if node.cluster()?.keyspace(put.keyspace)?.is_linearizable()
+        || put.value_len() > VALUE_BYTES_MAX
+    {
+        return Ok(Route::Individual);
     }
-    let (mut request, is_forwarded) = (ClientWrite::Put(put), order.is_some());
-    let id = request.settle_id()?;
-    let its_order = order.unwrap_or_else(|| Order::above(None));
-    let checked = request.check(node, id, its_order, started)?;
-    let newest_wins = checked.intent.record.rank.is_some();
-    let reads_first = !is_forwarded && !newest_wins && request.is_to_replace();
-    if !reads_first && !checked.intent.needs_read() && checked.cluster.history.is_settled() {
-        let parties = checked.parties()?;
-        let writer = checked.writer(node, &parties, is_forwarded);
-        match writer.coordinator(|uid| checked.reaches(uid)) {
-            Coordinator::Here if !node.intake.is_disk_full() => {
-                if let Some(set_out) = set_out(node, &checked, &parties) {
-                    let put = OnePut { at, request, id, started, is_forwarded };
-                    return Ok(Way::Here(Box::new(Ready { put, checked, parties, set_out })));
-                }
+    let write = item.request.validate(node, item.precedence(), item.started)?;
+    let is_lww = write.intent.record.rank.is_some();
+    let needs_context = !is_forwarded && !is_lww && item.request.replaces_current_values();
+    if needs_context || write.intent.needs_read() || !write.cluster.history.is_settled() {
+        return Ok(Route::Individual);
+    }
+    let parties = write.parties()?;
+    match write.writer(node, &parties, is_forwarded).coordinator(|uid| write.reaches(uid)) {
+        Coordinator::Here if !node.intake.is_disk_full() => {
+            if let Ok((state, steps)) = Write::start(write.spec(node, &parties))
+                && !state.may_use_fallbacks()
+            {
+                return Ok(Route::Local(Box::new(Plan { write, parties, state, steps })));
             }
-            Coordinator::Replica => {
-                let order = writer.order(|uid| rank(node, &checked.cluster, uid, Peer::write_us));
-                let takes = |uid: &Uid| {
-                    let peer = checked.cluster.peers.get(uid);
-                    peer.is_some_and(|peer| peer.takes_puts() && !peer.is_draining())
-                };
-                if let Some(to) = order.first().copied().filter(takes) {
-                    let put = OnePut { at, request, id, started, is_forwarded };
-                    return Ok(Way::There(to, Box::new(Forwarded { put, checked })));
-                }
-            }
-            Coordinator::Here | Coordinator::Elsewhere => {}
         }
+        Coordinator::Replica => {
+            if let Some(&replica) = write.coordinators(node, &parties).first()
+                && let Some(peer) = write.cluster.peers.get(&replica)
+                && peer.takes_puts()
+                && !peer.is_draining()
+            {
+                return Ok(Route::Forward(replica, Box::new(write)));
+            }
+        }
+        Coordinator::Here | Coordinator::Elsewhere => {}
     }
-    let ClientWrite::Put(put) = request else { unreachable!("it is a put") };
-    Ok(Way::Alone(Box::new(Asked { at, put, order })))
+    Ok(Route::Individual)
 }
 
-/// `None`: too few replicas are up, or another node is to stand in for one.
-pub(super) fn set_out(
-    node: &Node,
-    checked: &Checked,
-    parties: &Parties,
-) -> Option<(Write, Vec<WriteStep>)> {
-    let set_out = Write::start(checked.spec(node, parties)).ok()?;
-    let stands_in = |step: &WriteStep| matches!(step, WriteStep::SendHinted { .. });
-    (!set_out.1.iter().any(stands_in)).then_some(set_out)
-}
-
-/// In pieces, none of which is large.
-fn in_parts<T>(group: Vec<T>, checked: impl Fn(&T) -> &Checked) -> Vec<Vec<T>> {
-    let (mut parts, mut bytes) = (vec![Vec::new()], 0);
-    for put in group {
-        let length = checked(&put).intent.record.value.as_ref().map_or(0, Value::length);
-        let last = parts.last().map_or(0, Vec::len);
-        if last == TOGETHER_MAX || (last > 0 && bytes + length > TOGETHER_BYTES_MAX) {
-            parts.push(Vec::new());
-            bytes = 0;
-        }
+/// Splits puts into non-empty groups that each fit into one call.
+fn split<T>(puts: Vec<(Item, T)>) -> Vec<Vec<(Item, T)>> {
+    let (mut groups, mut bytes) = (Vec::<Vec<_>>::new(), 0);
+    for put in puts {
+        let length = put.0.request.fields().value_len();
         bytes += length;
-        parts.last_mut().expect("there is one").push(put);
+        match groups.last_mut() {
+            Some(last) if last.len() < CALL_KEYS_MAX && bytes <= CALL_BYTES_MAX => last.push(put),
+            _ => {
+                groups.push(vec![put]);
+                bytes = length;
+            }
+        }
     }
-    parts
+    groups
+}
+
+/// Applies puts of one keyspace in a single storage job, and replicates them.
+async fn coordinate_group(node: &Arc<Node>, puts: Vec<(Item, Plan)>) -> Vec<(Item, Remaining)> {
+    let (items, mut plans): (Vec<Item>, Vec<Plan>) = puts.into_iter().unzip();
+    let mut writes = Vec::with_capacity(plans.len());
+    for Plan { write, .. } in &mut plans {
+        let record = &mut write.intent.record;
+        if let (Some(codec), Some(Value::Plain(sent))) = (write.compression, &record.value) {
+            record.value = Some(value::compress(codec, sent));
+        }
+        writes.push((write.key.clone(), write.intent.clone(), Actor(clock::random_u64())));
+    }
+    let (mut applied, synced) = node.store.coordinate_all(writes, clock::now_ms());
+    let failed = |failure| Remaining::Nothing(Err(failure));
+    let applied = match tokio::time::timeout_at(plans[0].write.deadline.into(), &mut applied).await
+    {
+        Ok(Ok(Ok(applied))) => applied,
+        Ok(Ok(Err(error))) => return fail_all(items, &store_failure(&error)),
+        Ok(Err(_)) => return fail_all(items, &errors::storage_dropped()),
+        Err(_) => {
+            let applied = applied.map(|late| late.ok().and_then(Result::ok).unwrap_or_default());
+            let failures = replication::abandon(node, plans, applied.boxed());
+            return items.into_iter().zip(failures.into_iter().map(failed)).collect();
+        }
+    };
+    let mut remaining = Vec::with_capacity(items.len());
+    let (mut stored_items, mut stored) = (Vec::new(), Vec::new());
+    for ((item, plan), applied) in items.into_iter().zip(plans).zip(applied) {
+        match applied {
+            Ok(prepared) => {
+                stored_items.push(item);
+                stored.push((plan, prepared));
+            }
+            Err(StoreError::Refused(WriteRefused::NeedsRead)) => {
+                remaining.push((item, Remaining::Write));
+            }
+            Err(error) => remaining.push((item, failed(store_failure(&error)))),
+        }
+    }
+    let results = replication::replicate_batch(node, stored, replication::local_sync(synced)).await;
+    remaining.extend(stored_items.into_iter().zip(results.into_iter().map(Remaining::Replication)));
+    remaining
+}
+
+fn fail_all(items: Vec<Item>, failure: &Failure) -> Vec<(Item, Remaining)> {
+    items.into_iter().map(|item| (item, Remaining::Nothing(Err(failure.clone())))).collect()
+}
+
+async fn forward_group(replica: Uid, puts: Vec<(Item, ValidatedWrite)>) -> Vec<(Item, Remaining)> {
+    let (_, first) = &puts[0];
+    let requests: Vec<_> =
+        puts.iter().map(|(item, write)| (&item.request, write.precedence())).collect();
+    let results = Forwarder::send_batch(&first.cluster, replica, &requests, first.deadline).await;
+    let remaining = results.into_iter().map(|(forwarder, result)| match result {
+        Some(result) => Remaining::Nothing(result),
+        None => Remaining::Retry(forwarder),
+    });
+    puts.into_iter().map(|(item, _)| item).zip(remaining).collect()
+}
+
+async fn complete_group(
+    node: &Arc<Node>,
+    group: BoxFuture<'_, Vec<(Item, Remaining)>>,
+) -> Vec<Completed> {
+    let items = stream::iter(group.await).map(|(item, remaining)| item.complete(node, remaining));
+    items.buffer_unordered(CONCURRENCY_MAX).collect().await
+}
+
+impl Item {
+    fn precedence(&self) -> Precedence {
+        self.forwarded.unwrap_or_else(Precedence::now)
+    }
+
+    async fn complete(self, node: &Arc<Node>, remaining: Remaining) -> Completed {
+        let (request, started) = (&self.request, self.started);
+        let is_from_client = self.forwarded.is_none();
+        let result = 'result: {
+            let result = match remaining {
+                Remaining::Write => break 'result self.write_individually(node).await,
+                Remaining::Retry(forwarder) => {
+                    let result = self.write_individually(node).await;
+                    let qualify = |failure| request.with_retry_details(forwarder.qualify(failure));
+                    break 'result result.map_err(qualify);
+                }
+                Remaining::Replication(Batched::Unfinished(unfinished)) => {
+                    let (plan, prepared, local) = *unfinished;
+                    Box::pin(replication::replicate(node, plan, prepared, local)).await
+                }
+                Remaining::Replication(Batched::Acknowledged(reply)) => Ok(reply),
+                Remaining::Nothing(result) => result,
+            };
+            put::finish(node, request, result, is_from_client, started).await
+        };
+        if !is_from_client {
+            return (self.index, result);
+        }
+        node.stats.puts.add();
+        (self.index, put::record_result(node, result, started))
+    }
+
+    fn write_individually<'a>(
+        &self,
+        node: &'a Arc<Node>,
+    ) -> BoxFuture<'a, Result<WriteReply, Failure>> {
+        let may_forward = self.forwarded.is_none();
+        put::write(node, self.request.clone(), self.precedence(), may_forward, self.started).boxed()
+    }
 }

@@ -1,32 +1,36 @@
-//! Requests of linearizable keyspaces. One replica of a key, the first that is up, sees to all of them, one at a
-//! time: so they do not get in each other's way. Who takes over when it is gone needs nobody's leave.
+//! Requests to linearizable keyspaces. One replica of a key, its preferred proposer, decides them one at a
+//! time, so that proposals do not compete. Any other node may take over without coordination.
 
 mod change;
 
-pub use change::{Write, union_of_contexts};
+pub use change::union_of_contexts;
 
+use super::forward::Forwarder;
 use super::value;
+use super::write::{ClientWrite, Precedence, too_few_replicas};
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use kvd_cluster::node::lane::{CallError, Lane};
+use kvd_cluster::node::lane::Lane;
 use kvd_cluster::node::peer::Peer;
 use kvd_cluster::node::{Cluster, Node, deadline};
 use kvd_cluster::proposer::{Decided, Wanted, decide, turn};
 use kvd_cluster::replica::acceptor::register;
 use kvd_cluster::replica::read_copy;
 use kvd_cluster::replica::selection::hedge_after;
-use kvd_core::id::{RequestId, Uid};
+use kvd_core::id::Uid;
 use kvd_core::key::Key;
 use kvd_core::paxos::change::{Attempt, Change, Done};
 use kvd_core::paxos::{Ballot, Lease, Register};
 use kvd_core::placement::preference::{self, Parties};
+use kvd_core::quorum::forward::Policy;
+use kvd_core::quorum::route;
 use kvd_core::value::Value;
 use kvd_core::version::vector::Clock;
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
 use proto::v1::{
-    self, DecideAnswer, DecideCall, GetReply, GetRequest, Outcome, Quorum, ReplicaAnswer, Sibling,
-    WriteReply, answer, call, replica_answer,
+    DecideAnswer, DecideCall, GetReply, GetRequest, Quorum, ReplicaAnswer, Sibling, WriteReply,
+    answer, call, replica_answer,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,95 +39,88 @@ use std::time::Instant;
 /// A longer value is not told with the reason why a write was not made.
 const TOLD_BYTES_MAX: usize = 1024;
 
-/// Whoever is asked to see to a request has so much of the time for it: the rest is for others.
-const SHARE_OF_ONE: u32 = 2;
+/// Each attempt of a read gets the remaining time divided by this, which leaves time for another.
+const READ_TIMEOUT_DIVISOR: u32 = 2;
 
-/// Makes a client's write, or sees to it that another replica does. One that was forwarded is made here.
-pub async fn write(
+/// Decides a client's write, or forwards it to the key's preferred proposer.
+pub(crate) async fn write(
     node: &Arc<Node>,
-    mut write: Write,
+    request: &ClientWrite,
     may_forward: bool,
     started: Instant,
 ) -> Result<WriteReply, Failure> {
-    let request = write.settle_id()?;
-    write_somewhere(node, (&write, request), may_forward, started).await.map_err(|failure| {
-        errors::to_be_repeated(
-            failure,
-            write.retry_context(node),
-            request.to_bytes().to_vec().into(),
-        )
+    forward_or_propose(node, request, may_forward, started).await.map_err(|failure| {
+        let request_id = request.fields().request_id.clone();
+        errors::to_be_repeated(failure, change::retry_context(node, request), request_id)
     })
 }
 
-async fn write_somewhere(
+async fn forward_or_propose(
     node: &Arc<Node>,
-    (write, request): (&Write, RequestId),
+    request: &ClientWrite,
     may_forward: bool,
     started: Instant,
 ) -> Result<WriteReply, Failure> {
-    let until = deadline(started, write.timeout_ms());
+    let fields = request.fields();
+    let until = deadline(started, fields.timeout_ms);
     let cluster = node.cluster()?;
-    let keyspace = cluster.keyspace(write.keyspace())?.clone();
+    let keyspace = cluster.keyspace(fields.keyspace)?;
     if !keyspace.is_linearizable() {
         return Err(errors::not_linearizable(&keyspace.name));
     }
-    let key = Key::new(keyspace.id(), write.key().clone()).map_err(|error| errors::key(&error))?;
-    let (wanted, mut is_in_doubt) = (write.quorum(&keyspace)?, false);
-    let mut change = write.change((node, &cluster, &keyspace), &key, request, until).await?;
-    if may_forward && let Some(on) = first_up(node, &cluster, &key) {
-        let peer = cluster.peers.get(&on).ok_or_else(errors::layout_stale)?;
-        let patience = until.saturating_duration_since(clock::now()) / SHARE_OF_ONE;
-        let body = call::Body::Coordinate(Box::new(write.forwarded(patience)));
-        let bytes = write.key().len() + change.bytes();
-        match peer.call(body, bytes, clock::now() + patience).await {
-            Ok(answer::Body::Coordinate(reply)) => return Ok(*reply),
-            Err(CallError::Refused(detail)) if !may_be_made_elsewhere(&detail) => {
-                return Err(detail);
-            }
-            Err(error) => is_in_doubt = error.may_have_been_applied(),
-            Ok(_) => {}
+    let key = fields.validate_record(keyspace)?;
+    if fields.strict == Some(false) {
+        return Err(errors::sloppy_in_linearizable(&keyspace.name));
+    }
+    let wanted = change::quorum(keyspace, "W", fields.w)?;
+    let mut change = change::change((node, &cluster, keyspace), request, &key, until).await?;
+    let parties = parties(&cluster, &key, wanted)?;
+    // A delete is always admitted, so that locks can be released and space reclaimed.
+    if fields.value.is_some() {
+        if node.intake.is_disk_full() && parties.homes.contains(&node.uid) {
+            return Err(errors::disk_full(&cluster.name_of(node.uid)));
+        }
+        let is_full = |uid| cluster.peers.get(&uid).is_some_and(|peer| peer.is_full());
+        let is_up = |uid| uid == node.uid || cluster.is_usable(uid);
+        if route::lacks_disk_space(&parties, is_up, is_full) {
+            let needed = parties.write[0].needed;
+            return Err(too_few_replicas(&cluster, (fields.verb, &key), &parties, needed, started));
         }
     }
-    // If it was made there, here it finds itself. If it fails here, it may yet be made there.
-    if is_in_doubt {
+    let mut forwarder = Forwarder::new(Policy::Linearizable);
+    if may_forward && let Some(proposer) = remote_proposer(node, &cluster, &parties) {
+        let request = (request, Precedence::default());
+        if let Some(result) = forwarder.send(&cluster, &[proposer], request, until).await {
+            return result;
+        }
+    }
+    if forwarder.is_in_doubt() {
+        // If the forwarded attempt was applied, this one finds it in the register's history.
         change.attempt = change.attempt.max(Attempt::Failover);
     }
     let decided = async {
         let mut turn = turn(node, &key, until).await?;
         decide(node, &mut turn, &key, change, wanted, (started, until)).await
     };
-    let in_doubt = |failure| if is_in_doubt { errors::in_doubt(failure) } else { failure };
-    let decided = decided.await.map_err(in_doubt)?;
+    let decided = decided.await.map_err(|failure| forwarder.qualify(failure))?;
     // Without a history the refusal is not recorded, so the forwarded attempt may still be applied.
-    if is_in_doubt && decided.done.is_refusal() && !decided.register.has_history() {
+    if forwarder.is_in_doubt() && decided.done.is_refusal() && !decided.register.has_history() {
         return Err(errors::still_held(key.bytes()));
     }
-    reply((node, &cluster), &key, decided, (wanted, write.explain()))
+    reply((node, &cluster), &key, decided, (wanted, fields.explain))
 }
 
-/// Whether what one replica refused another may take.
-fn may_be_made_elsewhere(detail: &v1::ErrorDetail) -> bool {
-    use v1::ErrorCode::{
-        ConditionFailed, ContextInvalid, ContextMismatch, KeyInvalid, NotANumber, ValueTooLarge,
-    };
-    let judged =
-        [ConditionFailed, ContextInvalid, ContextMismatch, KeyInvalid, NotANumber, ValueTooLarge];
-    detail.outcome() != Outcome::Unknown && !judged.contains(&detail.code())
-}
-
-/// The replica that sees to a key, if that is another node.
-fn first_up(node: &Node, cluster: &Cluster, key: &Key) -> Option<Uid> {
-    let parties = parties(cluster, key, Wanted::Majority).ok()?;
-    let is_up = |uid: &&Uid| {
-        let peer = cluster.peers.get(uid);
-        match **uid == node.uid {
-            true => node.vote.is_given(),
-            false => {
-                peer.is_some_and(|it| it.is_usable() && !it.is_draining() && !it.has_lost_data())
-            }
+/// The preferred proposer of a key, if that is another node.
+fn remote_proposer(node: &Node, cluster: &Cluster, parties: &Parties) -> Option<Uid> {
+    let peer = |uid| cluster.peers.get(&uid);
+    let is_ready = |uid| match uid == node.uid {
+        true => node.vote.is_given(),
+        false => {
+            peer(uid).is_some_and(|it| it.is_usable() && !it.is_draining() && !it.has_lost_data())
         }
     };
-    parties.homes.iter().find(is_up).copied().filter(|uid| *uid != node.uid)
+    let is_full = |uid| peer(uid).map_or_else(|| node.intake.is_disk_full(), |it| it.is_full());
+    route::proposer(parties, is_ready, is_full).filter(|uid| *uid != node.uid)
 }
 
 fn parties(cluster: &Cluster, key: &Key, wanted: Wanted) -> Result<Parties, Failure> {
@@ -276,10 +273,11 @@ async fn read(
         return Ok(found);
     }
     if wanted.quorum().is_none()
-        && let Some(on) = first_up(node, cluster, key)
+        && let Ok(parties) = parties(cluster, key, wanted)
+        && let Some(on) = remote_proposer(node, cluster, &parties)
         && let Some(peer) = cluster.peers.get(&on)
     {
-        let patience = until.saturating_duration_since(clock::now()) / SHARE_OF_ONE;
+        let patience = until.saturating_duration_since(clock::now()) / READ_TIMEOUT_DIVISOR;
         let (keyspace, bytes) = (key.keyspace().0, key.bytes().clone());
         let ask = DecideCall { keyspace, key: bytes, settle: true, ..DecideCall::default() };
         let answer = peer.call(call::Body::Decide(ask), 0, clock::now() + patience).await;
@@ -311,7 +309,8 @@ async fn agreed(
     let needed = usize::from(parties.write[0].needed);
     let mut later = whom.split_off(needed.min(whom.len()));
     let under = Some(parties.under);
-    let patience = clock::now() + until.saturating_duration_since(clock::now()) / SHARE_OF_ONE;
+    let patience =
+        clock::now() + until.saturating_duration_since(clock::now()) / READ_TIMEOUT_DIVISOR;
     let ask = |on: Uid| async move {
         let copy = read_copy(node, cluster, (Lane::Requests, on), key, under, patience).await;
         (on, copy.ok().filter(|copy| copy.votes))

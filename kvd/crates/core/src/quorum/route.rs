@@ -143,6 +143,30 @@ pub fn write_spec(
     WriteSpec { sets, mode, coordinator: me, homes, down, fallbacks }
 }
 
+/// The replica that proposes the changes to a register, so that proposals do not compete. It is the first
+/// that is ready, except that replicas with a full disk come last because they reject puts.
+pub fn proposer(
+    parties: &Parties,
+    is_ready: impl Fn(Uid) -> bool,
+    is_full: impl Fn(Uid) -> bool,
+) -> Option<Uid> {
+    let ready = || parties.homes.iter().copied().filter(|uid| is_ready(*uid));
+    ready().find(|uid| !is_full(*uid)).or_else(|| ready().next())
+}
+
+/// Whether full disks leave a replica set with too few replicas for a put to a register.
+pub fn lacks_disk_space(
+    parties: &Parties,
+    is_up: impl Fn(Uid) -> bool,
+    is_full: impl Fn(Uid) -> bool,
+) -> bool {
+    parties.write.iter().any(|set| {
+        let members = || set.members.iter().copied();
+        members().any(&is_full)
+            && members().filter(|uid| is_up(*uid) && !is_full(*uid)).count() < set.needed.into()
+    })
+}
+
 // === reads ===
 
 /// While the replicas of a key change hands, too few are left that may be read.
@@ -300,6 +324,24 @@ mod tests {
         let blind = Writer { is_blind: true, ..home };
         assert_eq!(blind.coordinator(|_| true), Coordinator::Elsewhere, "another covers more");
         assert_eq!(blind.coordinator(|_| false), Coordinator::Here, "there is no other");
+    }
+
+    #[test]
+    fn the_proposer_is_the_first_ready_replica_with_disk_space() {
+        let parties = parties();
+        assert_eq!(proposer(&parties, |_| true, |_| false), Some(NODES[0]));
+        assert_eq!(proposer(&parties, |uid| uid.0 != 2, |uid| uid.0 == 1), Some(NODES[2]));
+        assert_eq!(proposer(&parties, |uid| uid.0 != 1, |_| true), Some(NODES[1]));
+        assert_eq!(proposer(&parties, |_| false, |_| false), None);
+    }
+
+    #[test]
+    fn a_put_to_a_register_needs_a_quorum_with_disk_space() {
+        let parties = parties();
+        assert!(!lacks_disk_space(&parties, |_| true, |uid| uid.0 == 1));
+        assert!(lacks_disk_space(&parties, |_| true, |uid| uid.0 <= 2));
+        assert!(lacks_disk_space(&parties, |uid| uid.0 != 2, |uid| uid.0 == 1));
+        assert!(!lacks_disk_space(&parties, |_| false, |_| false), "no disk is full");
     }
 
     #[test]

@@ -69,8 +69,8 @@ pub struct TooFewUp {
     pub needed: u8,
 }
 
-/// One write under way.
-#[derive(Debug)]
+/// The state of one write.
+#[derive(Clone, Debug)]
 pub struct Write {
     spec: WriteSpec,
     /// Who has been sent the object, and for which absent home.
@@ -110,6 +110,17 @@ impl Write {
         };
         let steps = write.first_sends();
         Ok((write, steps))
+    }
+
+    /// The replica for which the coordinator acts as a fallback, if it is not a replica itself.
+    pub fn stands_in_for(&self) -> Option<Uid> {
+        self.spec.stands_in_for()
+    }
+
+    /// Whether a fallback may store the write. The coordinator itself may be that fallback.
+    pub fn may_use_fallbacks(&self) -> bool {
+        self.stands_in_for().is_some()
+            || (self.spec.mode == Mode::Sloppy && !self.spec.fallbacks.is_empty())
     }
 
     /// This node has the object on disk.

@@ -1,0 +1,158 @@
+//! Forwarding of client writes to the replica that coordinates them. The caller chooses the replicas
+//! and the retry [`Policy`].
+
+use super::write::{ClientWrite, Precedence};
+use kvd_cluster::node::Cluster;
+use kvd_cluster::node::lane::CallError;
+use kvd_core::id::Uid;
+use kvd_core::quorum::forward::{Attempts, Cause, Policy};
+use kvd_net::errors::{self, Failure};
+use kvd_runtime::clock;
+use proto::v1::{CoordinateManyCall, ErrorCode, WriteReply, answer, call, put_outcome};
+use std::time::{Duration, Instant};
+
+/// The attempts to forward one write.
+pub(crate) struct Forwarder {
+    attempts: Attempts,
+    /// One message for each abandoned attempt.
+    errors: Vec<String>,
+}
+
+/// The final result of a forwarded write, or `None` if no replica produced one.
+pub(crate) type Forwarded = Option<Result<WriteReply, Failure>>;
+
+impl Forwarder {
+    pub(crate) fn new(policy: Policy) -> Self {
+        Self { attempts: Attempts::new(policy), errors: Vec::new() }
+    }
+
+    /// Sends the write to one replica after another, for as long as the policy allows.
+    pub(crate) async fn send(
+        &mut self,
+        cluster: &Cluster,
+        replicas: &[Uid],
+        (request, precedence): (&ClientWrite, Precedence),
+        deadline: Instant,
+    ) -> Forwarded {
+        for &replica in replicas {
+            let timeout = self.next_timeout(deadline)?;
+            let body = call::Body::Coordinate(Box::new(request.to_call(precedence, timeout)));
+            let response = match call(cluster, replica, body, request.size(), timeout).await {
+                Ok(answer::Body::Coordinate(reply)) => Ok(*reply),
+                Ok(_) => Err(unexpected_response()),
+                Err(error) => Err(error),
+            };
+            if let Some(result) = self.receive(cluster, replica, response) {
+                return Some(result);
+            }
+        }
+        None
+    }
+
+    /// Sends several puts to one replica in a single call. Returns one entry for each put, in order.
+    pub(crate) async fn send_batch(
+        cluster: &Cluster,
+        replica: Uid,
+        puts: &[(&ClientWrite, Precedence)],
+        deadline: Instant,
+    ) -> Vec<(Self, Forwarded)> {
+        let timeout = Self::new(Policy::Batched).next_timeout(deadline).unwrap_or_default();
+        let bytes = puts.iter().map(|(request, _)| request.size()).sum();
+        let writes = puts.iter().map(|(request, precedence)| request.to_call(*precedence, timeout));
+        let body = call::Body::CoordinateMany(CoordinateManyCall { writes: writes.collect() });
+        // A replica of an earlier release rejects this call, and the puts are retried individually.
+        let (outcomes, error) = match call(cluster, replica, body, bytes, timeout).await {
+            Ok(answer::Body::CoordinateMany(many)) if many.outcomes.len() == puts.len() => {
+                (many.outcomes, unexpected_response())
+            }
+            Ok(_) => (Vec::new(), unexpected_response()),
+            Err(error) => (Vec::new(), error),
+        };
+        let mut outcomes = outcomes.into_iter();
+        let receive = |_| {
+            let response = match outcomes.next().and_then(|put| put.outcome) {
+                Some(put_outcome::Outcome::Stored(reply)) => Ok(reply),
+                Some(put_outcome::Outcome::Failed(detail)) => {
+                    Err(CallError::Refused(Box::new(detail)))
+                }
+                None => Err(error.clone()),
+            };
+            let mut forwarder = Self::new(Policy::Batched);
+            let result = forwarder.receive(cluster, replica, response);
+            (forwarder, result)
+        };
+        puts.iter().map(receive).collect()
+    }
+
+    /// Whether an abandoned attempt may still be applied.
+    pub(crate) fn is_in_doubt(&self) -> bool {
+        self.attempts.is_in_doubt()
+    }
+
+    /// Sets the outcome of a later failure to `unknown` if an abandoned attempt may still be applied.
+    pub(crate) fn qualify(&self, failure: Failure) -> Failure {
+        if self.is_in_doubt() { errors::in_doubt(failure) } else { failure }
+    }
+
+    /// The error for a write that no replica accepted.
+    pub(crate) fn exhausted(&self, verb: &str, key: &[u8]) -> Failure {
+        errors::forward_failed(verb, key, &self.errors, self.is_in_doubt())
+    }
+
+    fn next_timeout(&self, deadline: Instant) -> Option<Duration> {
+        self.attempts.next_timeout(deadline.saturating_duration_since(clock::now()))
+    }
+
+    fn receive(
+        &mut self,
+        cluster: &Cluster,
+        replica: Uid,
+        response: Result<WriteReply, CallError>,
+    ) -> Forwarded {
+        let error = match response {
+            Ok(reply) => return Some(Ok(reply)),
+            Err(error) => error,
+        };
+        match (self.attempts.fail(cause(&error), error.may_have_been_applied()), error) {
+            (true, CallError::Refused(failure)) => Some(Err(self.qualify(failure))),
+            (_, error) => {
+                self.errors.push(format!("{} {}", cluster.name_of(replica), error.text()));
+                None
+            }
+        }
+    }
+}
+
+async fn call(
+    cluster: &Cluster,
+    replica: Uid,
+    body: call::Body,
+    bytes: usize,
+    timeout: Duration,
+) -> Result<answer::Body, CallError> {
+    let peer = cluster.peers.get(&replica);
+    let peer = peer.ok_or_else(|| CallError::NotSent("is not a cluster member".into()))?;
+    peer.call(body, bytes, clock::now() + timeout).await
+}
+
+/// The replica received the write, so it may have applied it.
+fn unexpected_response() -> CallError {
+    CallError::Lost("sent an unexpected response".into())
+}
+
+fn cause(error: &CallError) -> Cause {
+    use ErrorCode::{
+        ConditionFailed, ContextInvalid, ContextMismatch, DiskFull, Draining, KeyInvalid,
+        LayoutStale, NotANumber, Overloaded, QuorumUnmet, RecordBad, StorageFailed, ValueTooLarge,
+    };
+    let CallError::Refused(failure) = error else { return Cause::NoResponse };
+    match failure.code() {
+        DiskFull | Draining | LayoutStale | Overloaded | RecordBad | StorageFailed => {
+            Cause::Unavailable
+        }
+        ConditionFailed | ContextInvalid | ContextMismatch | KeyInvalid | NotANumber
+        | ValueTooLarge => Cause::Invalid,
+        QuorumUnmet => Cause::QuorumUnmet,
+        _ => Cause::Other,
+    }
+}
