@@ -332,3 +332,26 @@ fn puts_of_one_key_stay_ordered_under_both_names_of_the_default_keyspace() {
     assert!(put_all(&cluster, 0, puts.into()).iter().all(Result::is_ok));
     assert_eq!(values(found(get_all(&cluster, 0, &["k".into()])).remove(0).unwrap()), ["second"]);
 }
+
+/// With N=1 the coordinator is the only fallback that a put needs.
+#[test]
+fn a_batch_put_at_a_fallback_reaches_its_only_replica() {
+    let mut cluster = Cluster::start(2);
+    ok(cluster.kvctl(&["keyspaces", "create", "single", "--n", "1"]));
+    cluster.nodes[1].kill();
+    cluster.wait_until_up(0, &["n1"]);
+    let keys: Vec<String> = (0..40).map(|i| format!("k{i}")).collect();
+    let puts = keys.iter().map(|key| PutRequest { keyspace: "single".into(), ..put(key, "v") });
+    assert!(put_all(&cluster, 0, puts.collect()).iter().all(Result::is_ok));
+    cluster.nodes[1].start();
+    (0..2).for_each(|via| cluster.wait_until_up(via, &["n1", "n2"]));
+    wait_until_no_hints(&cluster);
+    let keys = keys.into_iter().map(Bytes::from).collect();
+    let request =
+        GetManyRequest { keyspace: "single".into(), keys, r: None, timeout_ms: PATIENCE_MS };
+    let client = cluster.client(1);
+    let reply = cluster.block_on(async { client.kv().get_many(request).await }).unwrap();
+    let read: Vec<_> =
+        found(reply.into_inner()).into_iter().map(|it| values(it.unwrap())).collect();
+    assert_eq!(read, vec![["v"]; 40]);
+}

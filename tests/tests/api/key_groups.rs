@@ -1,6 +1,7 @@
 //! Key groups: co-located keys and ordered scans.
 
 use proto::token::Token;
+use rustix::process::Signal;
 use tests::eventually;
 use tests::http::{Answer, ask};
 use tests::process::{Cluster, ok, run, text};
@@ -194,5 +195,31 @@ fn small_pages_find_the_live_keys_among_many_expired_ones() {
             found.reverse();
         }
         assert_eq!(found, live, "{query}");
+    }
+}
+
+/// The request to the frozen replica times out before the failure detector suspects it.
+#[test]
+fn a_group_listing_replaces_a_frozen_replica_with_another() {
+    let cluster = Cluster::start(3);
+    ok(cluster.kvctl(&CREATE));
+    load(&cluster, 0, (0..8).map(|group| format!("{group}/k")), "v");
+    let address = &cluster.nodes[0].address;
+    let list = |group| {
+        ask(address, ("GET", &format!("/v1/kv/events?prefix={group}/&timeout=4s")), &[], b"")
+    };
+    // The coordinator may prefer either of the other replicas.
+    for frozen in &cluster.nodes[1..] {
+        (0..3).for_each(|via| cluster.wait_until_up(via, &["n1", "n2", "n3"]));
+        frozen.signal(Signal::STOP);
+        let responses: Vec<Answer> = std::thread::scope(|scope| {
+            let lists: Vec<_> = (0..8).map(|group| scope.spawn(move || list(group))).collect();
+            lists.into_iter().map(|list| list.join().unwrap()).collect()
+        });
+        frozen.signal(Signal::CONT);
+        for (group, response) in responses.iter().enumerate() {
+            let body = text(&response.body);
+            assert!(response.status == 200 && body.contains(&format!("{group}/k")), "{body}");
+        }
     }
 }

@@ -278,6 +278,52 @@ fn a_full_disk_refuses_puts_and_everything_else_goes_on() {
     });
 }
 
+#[test]
+fn full_disks_reject_linearizable_puts_but_locks_can_be_released() {
+    let mut cluster = Cluster::start(3);
+    ok(cluster.kvctl(&["keyspaces", "create", "locks", "--mode", "linearizable"]));
+    let kvctl = |cluster: &Cluster, via, args: &[&str]| {
+        cluster.kvctl_via(via, &[&["-k", "locks", "--timeout", "30s"], args].concat())
+    };
+    // Restarts a node so that its disk counts as full, and waits until its writes show it.
+    let fill = |cluster: &mut Cluster, node: usize| {
+        cluster.nodes[node].stop();
+        cluster.nodes[node].disk_full_percent = 1;
+        cluster.nodes[node].start();
+        (0..3).for_each(|via| cluster.wait_until_up(via, &["n1", "n2", "n3"]));
+        eventually("the full node to reject puts", || {
+            let put = run(kvctl(cluster, node, &["put", "probe", "v"]));
+            text(&put.stderr).contains("DISK_FULL").then_some(())
+        });
+    };
+
+    // A majority has space, whichever replica is the first of a key.
+    fill(&mut cluster, 2);
+    let locks: Vec<String> = (0..6).map(|i| format!("lock{i}")).collect();
+    for lock in &locks {
+        ok(kvctl(&cluster, 0, &["put", lock, "held", "--if-absent"]));
+    }
+
+    fill(&mut cluster, 1);
+    eventually("n1 to learn that it is the only replica with space", || {
+        let put = run(kvctl(&cluster, 0, &["put", "probe", "v"]));
+        (text(&put.stderr).matches("its disk is full").count() >= 2).then_some(())
+    });
+    for via in 0..3 {
+        for write in [&["put", "new", "v"][..], &["incr", "new"]] {
+            assert_eq!(run(kvctl(&cluster, via, write)).status.code(), Some(5));
+        }
+    }
+    assert_eq!(run(kvctl(&cluster, 0, &["get", "new"])).status.code(), Some(3));
+
+    fill(&mut cluster, 0);
+    for (index, lock) in locks.iter().enumerate() {
+        assert_eq!(ok(kvctl(&cluster, index % 3, &["get", lock])), b"held");
+        ok(kvctl(&cluster, index % 3, &["delete", lock]));
+        assert_eq!(run(kvctl(&cluster, 0, &["get", lock])).status.code(), Some(3));
+    }
+}
+
 /// What `df` says of the disk that a directory is on, percent.
 fn used_by_df(dir: &Path) -> i64 {
     let df = std::process::Command::new("df").arg("-P").arg(dir).output().unwrap();
