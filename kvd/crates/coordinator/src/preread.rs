@@ -2,6 +2,7 @@
 
 use super::get;
 use super::write::ValidatedWrite;
+use bytes::Bytes;
 use kvd_cluster::node::Node;
 use kvd_core::placement::layout::Mode;
 use kvd_core::placement::preference::Parties;
@@ -16,6 +17,22 @@ use std::time::Duration;
 const OPTIONAL_READ_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl ValidatedWrite {
+    /// Reads the context of the key's current values, within half of the remaining time.
+    pub(super) async fn read_current_context(
+        &self,
+        node: &Arc<Node>,
+    ) -> Result<Option<Bytes>, Failure> {
+        let time = self.deadline.saturating_duration_since(clock::now()) / 2;
+        let get = GetRequest {
+            keyspace: self.keyspace.clone(),
+            key: self.key.bytes().clone(),
+            timeout_ms: time.as_millis().max(1) as u32,
+            ..Default::default()
+        };
+        let shown = get::context_shown(node, &get, self.mode, clock::now()).await;
+        shown.map_err(errors::not_seen)
+    }
+
     /// Reads the key at R. A touch fails if that is impossible, and so does an add in a strict keyspace.
     pub(super) async fn read_quorum(&mut self, node: &Arc<Node>) -> Result<(), Failure> {
         let is_required = match self.intent.action {

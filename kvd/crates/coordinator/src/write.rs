@@ -1,6 +1,5 @@
 //! A client's put, delete, add or touch: the request as received, and its validated form.
 
-use super::get;
 use super::ttl::ttl_ms;
 use bytes::Bytes;
 use kvd_cluster::node::lane::Lane;
@@ -22,8 +21,8 @@ use kvd_net::errors::{self, Failure, Unmet};
 use kvd_runtime::clock;
 use kvd_storage::record::value_checksum;
 use proto::v1::{
-    AddRequest, CoordinateCall, DeleteRequest, GetRequest, Outcome, PutRequest, ReplicaAnswer,
-    TouchRequest, coordinate_call, replica_answer,
+    AddRequest, CoordinateCall, DeleteRequest, Outcome, PutRequest, ReplicaAnswer, TouchRequest,
+    coordinate_call, replica_answer,
 };
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -364,22 +363,6 @@ impl ValidatedWrite {
             self.mode = mode(self.strict, keyspace);
         }
         self.cluster = cluster;
-    }
-
-    /// Reads the context of the key's current values, within half of the remaining time.
-    pub(crate) async fn read_current_context(
-        &self,
-        node: &Arc<Node>,
-    ) -> Result<Option<Bytes>, Failure> {
-        let time = self.deadline.saturating_duration_since(clock::now()) / 2;
-        let get = GetRequest {
-            keyspace: self.keyspace.clone(),
-            key: self.key.bytes().clone(),
-            timeout_ms: time.as_millis().max(1) as u32,
-            ..Default::default()
-        };
-        let shown = get::context_shown(node, &get, self.mode, clock::now()).await;
-        shown.map_err(errors::not_seen)
     }
 
     pub(crate) fn precedence(&self) -> Precedence {
