@@ -142,7 +142,7 @@ fn record_format_1() {
     assert_eq!(record::decode(&place, sample), Ok(object));
 }
 
-/// A partial copy: see `kvd/src/dynamo/heal.rs`.
+/// A partial copy: see `kvd/crates/core/src/repair/heal.rs`.
 #[test]
 fn record_format_2() {
     let place = record::stored_key(&key());

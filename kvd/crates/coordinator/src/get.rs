@@ -1,4 +1,4 @@
-//! One client get: drives `dynamo::read` over the store and the peers. Any node coordinates it.
+//! One client get: drives `kvd_core::quorum::read` over the store and the peers. Any node coordinates it.
 
 use super::response::{self, Purpose};
 use super::{mark_silent, register, value};

@@ -1,5 +1,5 @@
 //! One value as it is kept: the bytes a client sent, or those bytes compressed. Here they are bytes
-//! with a label; `kvd/src/cluster/value.rs` compresses and restores them.
+//! with a label; `kvd/crates/coordinator/src/value.rs` compresses and restores them.
 
 use bytes::Bytes;
 

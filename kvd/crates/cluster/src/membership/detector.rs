@@ -1,6 +1,6 @@
 //! Who is up, in this node's opinion. Drives `foca`, which is SWIM (DSN'02): members probe each
 //! other, directly and through others, tell each other what they find, and contradict what is wrongly
-//! said of them. `dynamo::opinion` weighs that against what the link shows.
+//! said of them. `kvd_core::membership::liveness` weighs that against what the link shows.
 //!
 //! Gossip travels as calls on the links between nodes. What is for a node without a link is dropped:
 //! the next packet says it again. Requests never ask here whom to send to; they go by the link alone.

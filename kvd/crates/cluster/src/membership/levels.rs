@@ -1,5 +1,5 @@
 //! Spreads the members' protocol levels and activates the highest one they all support. Drives
-//! `dynamo::feature`.
+//! `kvd_core::membership::feature`.
 //!
 //! A heartbeat carries its sender's announcement and a digest of all the announcements it knows. When
 //! digests differ, a node exchanges announcements with one such peer at a time, so they also reach

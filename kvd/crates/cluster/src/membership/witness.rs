@@ -1,4 +1,4 @@
-//! The members of a cluster as witnesses of each other's starts: drives `dynamo::start`.
+//! The members of a cluster as witnesses of each other's starts: drives `kvd_core::membership::start`.
 
 use crate::node::peer::Peer;
 use crate::node::{Cluster, Node};

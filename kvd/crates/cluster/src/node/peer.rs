@@ -1,4 +1,4 @@
-//! Another member: what is known of it, and the calls to it. How they get there is for `cluster/link`.
+//! Another member: what is known of it, and the calls to it. How they get there is for `link`.
 //! While there is no link every call fails at once: a dead peer never makes a request wait.
 
 use super::lane::{CallError, Lane, Queue, Waiting};

@@ -1,4 +1,4 @@
-//! Makes this node's damaged copies whole from the others: drives `dynamo::heal`.
+//! Makes this node's damaged copies whole from the others: drives `kvd_core::repair::heal`.
 
 use super::{ReplicaCopy, read_call, read_copy, read_on};
 use crate::node::lane::{CallError, Lane};

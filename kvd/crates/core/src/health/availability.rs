@@ -1,5 +1,5 @@
 //! What requests of a partition do, as nodes are: the rules by which `read` and `write` succeed, and
-//! by which `cluster/get.rs` and `cluster/put.rs` choose who takes part, as counts. All that operators
+//! by which the coordinator's `get` and `put` choose who takes part, as counts. All that operators
 //! are told of it goes by these: the verdict, what is safe to stop, what a quorum means.
 //!
 //! The requests are those of a client that goes to another node where one refuses for its own sake:
@@ -323,7 +323,7 @@ mod tests {
     use proptest::prelude::*;
     use std::sync::LazyLock;
 
-    /// Nodes that answer at once, each as it is, around the real machines: what `cluster/request` does
+    /// Nodes that answer at once, each as it is, around the real machines: what the coordinator does
     /// with them.
     struct World<'a> {
         history: &'a History,

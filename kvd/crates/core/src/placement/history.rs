@@ -10,7 +10,7 @@
 //!    the replica knows. From then on a write needs W acknowledgements in every config.
 //! 2. *Sync*: each new replica compares its copies with the replicas of a readable config, once they
 //!    have learned of the new one. N-W+1 of them have, between them, every write that W acknowledged
-//!    before; a request may have asked for fewer, so it is all that are alive (`dynamo::partners`).
+//!    before; a request may have asked for fewer, so it is all that are alive (`crate::placement::partners`).
 //! 3. *Flip*: once W replicas of the new config are synced, it is readable.
 //! 4. *Close*: a replica that knows a readable config above its own refuses to be read under its
 //!    own. Once W have, too few are left to be read from or synced from: writers drop the config.

@@ -1,4 +1,4 @@
-//! Takes away tombstones that every home holds and nothing needs any more: drives `dynamo::reap`. A value
+//! Takes away tombstones that every home holds and nothing needs any more: drives `kvd_core::repair::reap`. A value
 //! whose time is over is a tombstone from then on, by the clock of each of them.
 //!
 //! One home of each key sees to it. It walks the tombstones it has, asks all members about a batch

@@ -1,5 +1,5 @@
 //! Removes expired records in keyspaces with a maximum TTL, without the agreement of all members. Drives
-//! `dynamo::reap`.
+//! `kvd_core::repair::reap`.
 
 use super::merkle_tree::Tree;
 use futures_util::future::join_all;

@@ -1,4 +1,4 @@
-//! What a node does for the layouts; see `kvd/src/cluster/moves`.
+//! What a node does for the layouts; see `kvd/crates/maintenance/src/rebalance`.
 
 use super::*;
 use kvd_core::paxos::Ballot;

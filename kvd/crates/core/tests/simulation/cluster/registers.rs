@@ -1,5 +1,5 @@
-//! Keys of a linearizable keyspace: requests driven as `kvd/src/cluster/request/register` drives them, replicas
-//! that answer as `kvd/src/cluster/replica/decide.rs` has them, and nodes that lose their data.
+//! Keys of a linearizable keyspace: requests driven as `kvd/crates/coordinator/src/register` drives them, replicas
+//! that answer as `kvd/crates/cluster/src/replica/acceptor.rs` has them, and nodes that lose their data.
 
 mod proposals;
 
@@ -277,7 +277,7 @@ impl Sim {
 
     // === replicas ===
 
-    /// See `kvd/src/cluster/replica/decide.rs`: it looks whether it may before it stores anything, and afterwards.
+    /// See `kvd/crates/cluster/src/replica/acceptor.rs`: it looks whether it may before it stores anything, and afterwards.
     pub(super) fn asked(&mut self, to: usize, op: u64, mut it: Question) {
         let asker = it.asker;
         let mut covers = self.covers(to, it.key, &it.known);

@@ -1,4 +1,4 @@
-//! What a node answers as a replica; see `kvd/src/cluster/replica/answers.rs`.
+//! What a node answers as a replica; see `kvd/crates/cluster/src/replica/handlers.rs`.
 
 use super::*;
 use kvd_core::placement::history::Coverage;

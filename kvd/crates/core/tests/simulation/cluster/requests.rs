@@ -1,4 +1,4 @@
-//! Strict puts and gets, driven as `kvd/src/cluster/request` drives them.
+//! Strict puts and gets, driven as `kvd/crates/coordinator` drives them.
 
 use super::*;
 use kvd_core::id::RequestId;

@@ -1,4 +1,4 @@
-//! Whoever has something decided about a key; see `kvd/src/cluster/request/register/decide.rs`.
+//! Whoever has something decided about a key; see `kvd/crates/cluster/src/proposer.rs`.
 
 use super::*;
 use kvd_core::paxos::change::{self, Applied, Effect, Proposer, Sent};
@@ -7,7 +7,7 @@ use kvd_core::paxos::round::{Round, Stand};
 /// Times a request sets out.
 const TRIES_MAX: u8 = 6;
 
-/// What was decided last, and who has promised what is decided next: see `kvd/src/cluster/node/turns.rs`.
+/// What was decided last, and who has promised what is decided next: see `kvd/crates/cluster/src/node/key_locks.rs`.
 pub(super) struct Last {
     known: Known,
     decided: Register,
