@@ -61,6 +61,22 @@ pub fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     }
 }
 
+/// Repeats an assertion for a period, to show that something does not happen.
+pub fn throughout(period: Duration, mut check: impl FnMut()) {
+    let started = Instant::now();
+    while started.elapsed() < period {
+        check();
+        std::thread::sleep(PAUSE.max(period / 200));
+    }
+}
+
+/// Chooses between the default size of a test and the size that `.ci/release` selects with
+/// `KVD_FULL_SIZE=1`.
+pub fn size<T>(default: T, full: T) -> T {
+    let is_full = std::env::var_os("KVD_FULL_SIZE").is_some_and(|value| !value.is_empty());
+    if is_full { full } else { default }
+}
+
 /// Tries what has to come off within a time of its own, three times at most: a machine that stands
 /// still spoils one, what is wrong spoils each. What an attempt changed it has to put back itself.
 ///

@@ -33,6 +33,9 @@ const REST: Duration = Duration::from_millis(10);
 /// A final read is tried for so long, key by key.
 const FINAL_PATIENCE: Duration = Duration::from_secs(30);
 
+/// The factor by which [`Load::hurry`] raises the request rate.
+const HURRY_FACTOR: u32 = 4;
+
 /// What kind of load.
 #[derive(Clone, Debug)]
 pub struct Options {
@@ -83,7 +86,7 @@ impl Default for Options {
             newest_wins: false,
             sessions: 8,
             keys: 20,
-            per_second: Some(400),
+            per_second: Some(crate::size(100, 400)),
             get_percent: 50,
             delete_percent: 10,
             blind_percent: 20,
@@ -112,6 +115,7 @@ struct Shared {
     recorder: Recorder,
     writes: AtomicU64,
     stop: AtomicBool,
+    is_hurried: AtomicBool,
 }
 
 impl Load {
@@ -127,6 +131,7 @@ impl Load {
             recorder: Recorder::new(Run { seed, keyspace, strict, reads_few, newest_wins }),
             writes: AtomicU64::new(0),
             stop: AtomicBool::new(false),
+            is_hurried: AtomicBool::new(false),
             options,
         });
         let runtime =
@@ -152,10 +157,16 @@ impl Load {
         self.shared.recorder.len()
     }
 
-    /// Operations a second that it begins, at most; as many as usual where it has no bound.
-    pub fn rate(&self) -> usize {
-        let usual = Options::default().per_second;
-        self.shared.options.per_second.or(usual).unwrap_or(1) as usize
+    /// Raises the request rate, or restores it. This is for phases that only accumulate operations.
+    pub fn hurry(&self, is_hurried: bool) {
+        self.shared.is_hurried.store(is_hurried, Ordering::Relaxed);
+    }
+
+    /// Whether more than `count` operations of each kind in the mix have succeeded.
+    pub fn has_completed_of_each_kind(&self, count: usize) -> bool {
+        let summary = Summary::of(&self.shared.recorder.history());
+        let deletes = (self.shared.options.delete_percent > 0).then_some("delete");
+        ["get", "put"].into_iter().chain(deletes).all(|kind| summary.of_kind(kind).ok > count)
     }
 
     /// Ends it, and returns what was recorded: every operation under way is seen through.
@@ -233,6 +244,9 @@ impl Session {
             let Some(ok) = self.operate(&key, action, known, None).await else {
                 return; // the history is full
             };
+            let factor =
+                if self.shared.is_hurried.load(Ordering::Relaxed) { HURRY_FACTOR } else { 1 };
+            let pause = pause.map(|pause| pause / factor);
             let rest = if ok { Duration::ZERO } else { REST };
             let pause = pause.map_or(rest, |pause| pause.saturating_sub(began.elapsed()).max(rest));
             tokio::time::sleep(pause).await;

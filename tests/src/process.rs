@@ -5,8 +5,9 @@ use proto::client::Client;
 use proto::dial::Dial;
 use proto::error::detail;
 use proto::tls::{ClientFiles, ClientTls};
-use proto::v1::{ErrorCode, ReadCopyReply, ReadCopyRequest};
+use proto::v1::{ErrorCode, GetClusterRequest, NodeState, ReadCopyReply, ReadCopyRequest};
 use rustix::process::{Pid, Signal, kill_process};
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::Write;
 use std::net::{TcpListener, UdpSocket};
@@ -14,6 +15,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
+
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Path of a binary of this workspace, beside the running test.
 ///
@@ -199,6 +202,11 @@ impl Drop for Node {
     }
 }
 
+/// Starts the nodes concurrently, and waits until all of them accept connections.
+pub fn start_all(nodes: &mut [Node]) {
+    std::thread::scope(|scope| nodes.iter_mut().for_each(|node| _ = scope.spawn(|| node.start())));
+}
+
 /// Several nodes that were made one cluster. Its files are kept when the test fails.
 pub struct Cluster {
     /// The nodes, by position: `nodes[0]` is n1.
@@ -268,7 +276,7 @@ impl Cluster {
         let mut nodes: Vec<Node> =
             (1..=count).map(|i| Node::new(dir.path(), &format!("n{i}"))).collect();
         nodes.iter_mut().for_each(prepare);
-        nodes.iter_mut().for_each(Node::start);
+        start_all(&mut nodes);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         Self { nodes, files, dir: Some(dir), runtime: runtime.expect("a runtime") }
     }
@@ -308,16 +316,24 @@ impl Cluster {
     pub fn try_client(&self, position: usize) -> Option<Client> {
         let address = [self.nodes[position].address.clone()];
         let dial = self.dial();
-        self.block_on(Client::connect_by(&dial, &address, Duration::from_secs(5))).ok()
+        self.block_on(Client::connect_by(&dial, &address, CLIENT_TIMEOUT)).ok()
     }
 
     /// Waits until node `position` sees exactly these nodes up.
     pub fn wait_until_up(&self, position: usize, up: &[&str]) {
+        let mut client = None;
         eventually(&format!("{up:?} to be up for n{}", position + 1), || {
-            let list = self.kvctl_via(position, &["nodes", "list", "--state", "up", "-o", "name"]);
-            let list = run(list);
-            let seen = text(&list.stdout);
-            (list.status.success() && seen.split_whitespace().eq(up.iter().copied())).then_some(())
+            // Polling with kvctl would cost more CPU time than the nodes use.
+            let connected = client.take().or_else(|| self.try_client(position))?;
+            let request = GetClusterRequest { events_since: u64::MAX, ask: false };
+            let view = self.block_on(async {
+                tokio::time::timeout(CLIENT_TIMEOUT, connected.admin().get_cluster(request)).await
+            });
+            let nodes = view.ok()?.ok()?.into_inner().nodes;
+            client = Some(connected);
+            let seen = nodes.iter().filter(|node| node.state() == NodeState::Up);
+            let seen: BTreeSet<&str> = seen.map(|node| node.name.as_str()).collect();
+            (seen == up.iter().copied().collect()).then_some(())
         });
     }
 

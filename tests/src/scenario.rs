@@ -26,9 +26,8 @@ const DEADLINE: Duration = Duration::from_secs(8);
 /// nothing may wait for minutes, and nothing under way lasts longer than the second.
 const SETTINGS: [(&str, &str); 2] = [("KVD_REPAIR_EVERY", "3s"), ("KVD_GC_AFTER", "12s")];
 
-/// A load is judged once it has begun what its rate makes of so many seconds: so much that there is
-/// some of every kind. One in thirty is a delete.
-const ENOUGH_SECONDS: usize = 5;
+/// A history is checked once more than this many operations of each kind have succeeded.
+const OPERATIONS_OF_EACH_KIND: usize = 20;
 
 /// The cluster and its loads.
 pub struct Scenario {
@@ -96,7 +95,7 @@ impl Scenario {
         let start = |options| Load::start(&cluster.nodes, change(options));
         let loads = [sloppy, strict].map(start).into();
         let scenario = Self { cluster, loads, n, besides: Vec::new() };
-        scenario.pass(200);
+        scenario.fill(200);
         scenario
     }
 
@@ -112,6 +111,13 @@ impl Scenario {
         eventually("the load to go on", || done().then_some(()));
     }
 
+    /// Like [`Self::pass`] at a higher request rate, for a phase in which nothing else happens.
+    pub fn fill(&self, more: usize) {
+        self.loads.iter().for_each(|load| load.hurry(true));
+        self.pass(more);
+        self.loads.iter().for_each(|load| load.hurry(false));
+    }
+
     /// With all nodes up and all links whole again: lets the load end, waits for the cluster to come
     /// to rest, and judges it.
     ///
@@ -123,8 +129,13 @@ impl Scenario {
             let names: Vec<&str> = names.iter().map(String::as_str).collect();
             self.cluster.wait_until_up(via, &names);
         }
-        let enough = || self.loads.iter().all(|load| load.begun() >= load.rate() * ENOUGH_SECONDS);
-        eventually("enough operations to judge", || enough().then_some(()));
+        for load in &self.loads {
+            load.hurry(true);
+        }
+        let has_enough = |load: &Load| load.has_completed_of_each_kind(OPERATIONS_OF_EACH_KIND);
+        eventually("enough operations to check", || {
+            self.loads.iter().all(has_enough).then_some(())
+        });
         self.loads.iter_mut().for_each(Load::rest);
         let rested = Instant::now();
         let client = self.cluster.client(0);

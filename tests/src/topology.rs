@@ -268,7 +268,7 @@ pub fn slow(nodes: usize, quorum: (u32, u32, u32)) -> Scenario {
         per_second: Some(80),
         ..options
     });
-    scenario.pass(300);
+    scenario.fill(300);
     throttle(&scenario.cluster, &scenario.cluster.client(0), SLOWLY);
     scenario
 }

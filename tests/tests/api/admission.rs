@@ -15,14 +15,11 @@ use tests::process::{Cluster, Node, memory_kib, ok, own_address, text};
 use tests::rng::seed_of_run;
 use tests::siege::{ATTACKS, Siege, ask_for_all, talks};
 
-/// How long the siege lasts.
-const SIEGE: Duration = Duration::from_secs(60);
-
 fn open_files(node: &Node) -> usize {
     fs::read_dir(format!("/proc/{}/fd", node.pid())).unwrap().count()
 }
 
-#[test(needs(PROCFS))]
+#[test(long, needs(PROCFS))]
 fn a_cluster_under_siege_serves_who_behaves_and_keeps_nothing_of_it() {
     let cluster = Cluster::start(3);
     for via in 0..3 {
@@ -41,9 +38,12 @@ fn a_cluster_under_siege_serves_who_behaves_and_keeps_nothing_of_it() {
 
     let load = Load::start(&cluster.nodes, options);
     let siege = Siege::begin(&ATTACKS, addresses, recorded, large, seed_of_run());
-    let began = Instant::now();
+    // Long enough for the slow clients to hold a connection for their full time.
+    let (began, duration) = (Instant::now(), Duration::from_secs(tests::size(13, 60)));
     let mut memory = vec![0; 3];
-    while began.elapsed() < SIEGE {
+    while began.elapsed() < duration
+        || (siege.connections() <= 500 && began.elapsed() < tests::PATIENCE)
+    {
         for (most, node) in memory.iter_mut().zip(&cluster.nodes) {
             *most = memory_kib(node.pid()).0.max(*most);
         }
@@ -203,7 +203,7 @@ fn a_large_request_is_refused_in_words_and_its_connection_goes_on() {
     }
 }
 
-#[test(needs(PROCFS))]
+#[test(long, needs(PROCFS))]
 fn who_does_not_take_what_it_asked_for_is_cut_off() {
     let cluster = Cluster::start(1);
     let (_, large) = talks(&cluster);

@@ -186,7 +186,7 @@ fn probe(stream: &mut TcpStream) {
     }
 }
 
-#[test]
+#[test(long)]
 fn an_idle_connection_outlives_slow_request_headers() {
     let metrics = free_address();
     let cluster =

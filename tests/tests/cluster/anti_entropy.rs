@@ -165,7 +165,7 @@ fn repair_can_be_off_and_asked_for() {
     assert!(all_alike(&cluster, "default", "k"));
 }
 
-#[test(needs(STRACE))]
+#[test(long, needs(STRACE))]
 fn a_round_waits_for_a_peer_whose_checkpoint_takes_longer_than_a_call_may() {
     let cluster =
         Cluster::start_with(2, |node| node.env = vec![("KVD_REPAIR_EVERY", "off".into())]);

@@ -173,30 +173,48 @@ fn a_write_that_was_begun_reaches_every_replica_though_its_time_was_over() {
         (keys.len() == 4 && keys[0] > 0 && keys.iter().all(|of| *of == keys[0])).then_some(())
     });
 
-    // A replica that says nothing, and is not known to be dead. Some clients wait until it is.
-    cluster.nodes[2].signal(Signal::STOP);
-    let (short, long) = cluster.block_on(async {
-        let all = PutRequest { w: Some(3), ..Default::default() };
-        let short = |number| put(number, all.clone(), Some(Duration::from_millis(300)));
-        let long = |number| put(number, all.clone(), Some(Duration::from_secs(30)));
-        tokio::join!(join_all((0..30).map(short)), join_all((30..36).map(long)))
-    });
-    assert!(short.iter().any(Result::is_err), "n3 is a home of most of them");
-    for unmet in long.iter().filter_map(|done| done.as_ref().err()) {
-        assert!(!unmet.message().contains("gave no answer in"), "there was time left: {unmet}");
-    }
-    cluster.nodes[2].kill(); // and with it what it was sent
-    cluster.nodes[2].start();
-    for key in (0..36).map(|number| format!("k{number}")) {
-        let ask = LocateRequest { key: key.clone().into(), ..Default::default() };
-        let located = cluster.block_on(async { clients[0].admin().locate(ask).await }).unwrap();
-        let homes = located.into_inner().preference.into_iter().filter(|it| !it.fallback);
-        for home in homes {
-            eventually(&format!("{} to have {key}", home.node), || {
-                cluster.copy(0, &home.node, key.as_bytes()).present.then_some(())
-            });
+    // A replica that does not respond, and is not known to be down. Some clients wait until it is.
+    // On a busy machine a short timeout can also expire before the write has begun, so the round is
+    // repeated until it has expired during one.
+    eventually("a client to time out during its write", || {
+        (0..4).for_each(|via| cluster.wait_until_up(via, &["n1", "n2", "n3", "n4"]));
+        let round: Vec<usize> = numbers.by_ref().take(36).collect();
+        cluster.nodes[2].signal(Signal::STOP);
+        let (short, long) = cluster.block_on(async {
+            let all = PutRequest { w: Some(3), ..Default::default() };
+            let short =
+                |number: &usize| put(*number, all.clone(), Some(Duration::from_millis(300)));
+            let long = |number: &usize| put(*number, all.clone(), Some(Duration::from_secs(30)));
+            tokio::join!(
+                join_all(round[..30].iter().map(short)),
+                join_all(round[30..].iter().map(long))
+            )
+        });
+        for unmet in long.iter().filter_map(|done| done.as_ref().err()) {
+            assert!(!unmet.message().contains("gave no answer in"), "there was time left: {unmet}");
         }
-    }
+        cluster.nodes[2].kill(); // it loses what it was sent
+        cluster.nodes[2].start();
+        let mut was_interrupted = false;
+        for (index, number) in round.iter().enumerate() {
+            let key = format!("k{number}");
+            let ask = LocateRequest { key: key.clone().into(), ..Default::default() };
+            let located = cluster.block_on(async { clients[0].admin().locate(ask).await }).unwrap();
+            let preference = located.into_inner().preference.into_iter();
+            let replicas: Vec<String> =
+                preference.filter(|it| !it.fallback).map(|it| it.node).collect();
+            let has_key = |node: &String| cluster.copy(0, node, key.as_bytes()).present;
+            let has_timed_out = short.get(index).is_some_and(Result::is_err);
+            if has_timed_out && !replicas.iter().any(has_key) {
+                continue; // the write never began
+            }
+            was_interrupted |= has_timed_out && replicas.iter().any(|node| node == "n3");
+            for node in &replicas {
+                eventually(&format!("{node} to have {key}"), || has_key(node).then_some(()));
+            }
+        }
+        was_interrupted.then_some(())
+    });
 }
 
 #[test]

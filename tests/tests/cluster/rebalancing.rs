@@ -23,7 +23,7 @@ fn all_answered(ended: &Ended) {
     }
 }
 
-#[test]
+#[test(long)]
 fn three_become_five_in_one_plan() {
     let mut scenario = Scenario::start(3);
     let (a, b) = (scenario.cluster.more(), scenario.cluster.more());
@@ -36,7 +36,7 @@ fn three_become_five_in_one_plan() {
     all_answered(&scenario.end());
 }
 
-#[test]
+#[test(long)]
 fn five_become_three_and_who_leaves_exits() {
     let mut scenario = Scenario::start(5);
     let client = scenario.cluster.client(0);
@@ -53,7 +53,7 @@ fn five_become_three_and_who_leaves_exits() {
     all_answered(&scenario.end());
 }
 
-#[test]
+#[test(long)]
 fn a_dead_node_is_replaced() {
     let mut scenario = Scenario::start(3);
     let victim = scenario.cluster.nodes[2].name.clone();
@@ -74,7 +74,7 @@ fn a_dead_node_is_replaced() {
 }
 
 /// Who is replaced is drained: clients go on asking it, and the next one mends it.
-#[test]
+#[test(long)]
 fn a_node_that_is_up_is_replaced_and_exits() {
     let mut scenario = Scenario::start(4);
     let new = scenario.cluster.more();
@@ -88,7 +88,7 @@ fn a_node_that_is_up_is_replaced_and_exits() {
     all_answered(&scenario.end());
 }
 
-#[test]
+#[test(long)]
 fn a_node_gets_another_weight() {
     let scenario = Scenario::start(4);
     let client = scenario.cluster.client(0);
@@ -98,14 +98,14 @@ fn a_node_gets_another_weight() {
     all_answered(&scenario.end());
 }
 
-#[test]
+#[test(long)]
 fn quorums_are_tuned_under_load() {
     tuned_under_load(Scenario::start(3), &[(3, 1), (2, 2)]);
 }
 
 /// A put that waits for all replicas shows on one before it is on the others, so what a get of one
 /// replica returned a get of another may miss until the put is answered.
-#[test]
+#[test(long)]
 fn gets_go_down_to_one_replica_and_back_under_load() {
     let scenario = Scenario::start_with(3, |options| Options { reads_few: true, ..options });
     tuned_under_load(scenario, &[(1, 3), (2, 2)]);
@@ -122,7 +122,7 @@ fn tuned_under_load(scenario: Scenario, quorums: &[(u32, u32)]) {
     all_answered(&scenario.end());
 }
 
-#[test]
+#[test(long)]
 fn n_goes_from_three_to_five_and_back() {
     let scenario = Scenario::start(5);
     let client = scenario.cluster.client(0);
@@ -139,7 +139,7 @@ fn n_goes_from_three_to_five_and_back() {
 fn slow(nodes: usize) -> Scenario {
     let scenario =
         Scenario::start_with(nodes, |options| Options { keys: 400, value_bytes: 2000, ..options });
-    scenario.pass(1500);
+    scenario.fill(1500);
     let client = scenario.cluster.client(0);
     throttle(&scenario.cluster, &client, SLOWLY);
     scenario
@@ -165,7 +165,7 @@ fn killed_at_every_stage(scenario: &mut Scenario, victim: &str, op: &str) {
     }
 }
 
-#[test]
+#[test(long)]
 fn a_joiner_is_killed_at_every_stage() {
     let mut scenario = slow(3);
     let new = scenario.cluster.more();
@@ -180,7 +180,7 @@ fn a_joiner_is_killed_at_every_stage() {
 
 /// Who was away while the others went on has a long list of copies it can fetch no more as it
 /// thought; that must not keep it from those it can.
-#[test]
+#[test(long)]
 fn a_joiner_is_away_while_the_others_go_on() {
     let mut scenario = slow(3);
     let new = scenario.cluster.more();
@@ -188,14 +188,15 @@ fn a_joiner_is_away_while_the_others_go_on() {
     let change_it = add(&scenario.cluster.nodes[new], "", 0);
     let op = change(&scenario.cluster, &client, vec![change_it]);
     scenario.cluster.nodes[new].kill();
-    scenario.pass(1500);
+    scenario.fill(900);
+    scenario.pass(600);
     scenario.cluster.nodes[new].start();
     wait_until_percent(&scenario.cluster, &client, &op.id, 25);
     wait_until_done(&scenario.cluster, &client, &op.id);
     all_answered(&scenario.end());
 }
 
-#[test]
+#[test(long)]
 fn an_old_owner_is_killed_at_every_stage() {
     let mut scenario = slow(3);
     let new = scenario.cluster.more();
@@ -208,7 +209,7 @@ fn an_old_owner_is_killed_at_every_stage() {
     all_answered(&scenario.end());
 }
 
-#[test]
+#[test(long)]
 fn a_leaver_is_killed_at_every_stage() {
     let mut scenario = slow(4);
     let client = scenario.cluster.client(0);
@@ -221,7 +222,7 @@ fn a_leaver_is_killed_at_every_stage() {
     all_answered(&scenario.end());
 }
 
-#[test]
+#[test(long)]
 fn what_is_paused_stands_still_and_what_is_cancelled_goes_back() {
     let mut scenario = slow(3);
     let new = scenario.cluster.more();
@@ -249,7 +250,7 @@ fn what_is_paused_stands_still_and_what_is_cancelled_goes_back() {
 }
 
 /// Nobody is told anything: it finds the others where they were, and they learn from it.
-#[test]
+#[test(long)]
 fn a_node_started_elsewhere_is_where_it_says() {
     let mut cluster = Cluster::start(3);
     let address = |cluster: &Cluster, via: usize| {
@@ -278,7 +279,7 @@ fn a_node_started_elsewhere_is_where_it_says() {
     });
 }
 
-#[test(needs(NETWORK))]
+#[test(long, needs(NETWORK))]
 fn the_network_is_cut_while_copies_move() {
     net::within(|net| {
         let scenario = Scenario::on(net.cluster_with(5, prepare), |options| options);
@@ -293,7 +294,7 @@ fn the_network_is_cut_while_copies_move() {
     });
 }
 
-#[test(needs(NETWORK))]
+#[test(long, needs(NETWORK))]
 fn plans_applied_on_both_sides_of_a_cut_both_take_effect() {
     net::within(|net| {
         let scenario = Scenario::on(net.cluster_with(5, prepare), |options| options);
@@ -322,7 +323,7 @@ fn plans_applied_on_both_sides_of_a_cut_both_take_effect() {
     });
 }
 
-#[test]
+#[test(long)]
 fn of_two_plans_applied_at_once_none_is_silently_gone() {
     let scenario = Scenario::start(4);
     let cluster = &scenario.cluster;

@@ -1,22 +1,211 @@
-//! The examples in kvctl's help are commands that work as typed: real processes.
+//! Runs every example in `kvctl --help` in a shell, in order, and checks its outcome.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use tests::process::{Cluster, binary, text};
+use tests::PATIENCE;
+use tests::process::{Cluster, Node, binary, free_address, text};
+use tests::requirements::{Requirement, optional_tool};
 
-/// Programs that examples hand things to and that may not be here, or would do something elsewhere.
-const STAND_INS: [(&str, &str); 5] = [
+/// Replaces programs that are interactive, optional, or would act on another machine.
+const STUBS: [(&str, &str); 5] = [
     ("ssh", "exit 0"),
-    ("nano", "exit 0"),
+    ("nano", "echo edited > \"$1\""),
     ("man", "cat > /dev/null"),
     ("edit", "exit 0"),
     ("list", "echo key value"),
 ];
 
-/// Exit codes of kvctl that no example may have: a fault of it, a command that is not understood.
-const WRONG: [&str; 3] = ["1", "2", "101"];
+/// Records the exit code of every `kvctl` in a pipeline. A command that streams until it is stopped
+/// has to print something, and is then recorded as successful.
+const KVCTL_WRAPPER: &str = r#"
+if [[ " $* " =~ " --watch "|" --follow " ]]; then
+    output=$(mktemp -p "$HOME")
+    "$KVCTL" "$@" > "$output" &
+    while kill -0 $! && [ ! -s "$output" ]; do sleep 0.05; done
+    if kill -KILL $!; then code=0; else code=ended; fi
+    cat "$output"
+else
+    "$KVCTL" "$@"
+    code=$?
+fi
+echo $code >> "$HOME/codes"
+exit $code
+"#;
+
+/// The files, keyspaces and keys that the examples refer to.
+const FIXTURES: &str = r#"
+mkdir -p etc/bash_completion.d srv/www
+echo page > srv/www/index.html
+printf '\177' > photo.jpg
+echo '{"key":"user:42","value":"1"}' > backup.jsonl
+printf 'id,name\n1,Ann\n' > users.csv
+printf '[[keyspaces]]\nname = "default"\nw = 3\n' > topology.toml
+kvctl put user:42 '{"cart":[]}'
+kvctl put session:42 v
+kvctl keyspaces create counters --mode linearizable
+kvctl keyspaces create events --group-by /
+kvctl -k events put ann/2026-12-02 v
+siblings() { kvctl put "$1" '[1]'; kvctl put "$1" '[2]' --blind; }
+siblings cart:7
+siblings list:7
+"#;
+
+/// Commands that run before the example that starts with the given text.
+const SETUP: &[(&str, &str)] = &[
+    ("kvctl delete user:42 user:43", "kvctl put user:42 v; kvctl put user:43 v"),
+    ("kvctl exists user:42 &&", "kvctl put user:42 v"),
+    // The SHA-256 digest of this value starts with 9b1f.
+    ("kvctl resolve cart:7 --pick sha256", "kvctl put cart:7 v10832 --blind"),
+    ("kvctl resolve cart:7 --exec", "kvctl put cart:7 '[3]' --blind"),
+    (
+        "kvctl backup restore backups --keyspace default --into",
+        "kvctl keyspaces create default-before",
+    ),
+    (
+        "kvctl check --require safe-to-stop:n4",
+        "kvctl nodes add n4=10.0.1.4 --yes --op-id deploy-812",
+    ),
+    ("kvctl nodes wait n4 --for left", "kvctl nodes remove n4 --yes"),
+    ("kvctl keyspaces create events", "kvctl keyspaces delete events --yes --force=data-loss"),
+];
+
+/// The examples that fail here, by their whole text, with the exit code and a part of the error.
+/// Every other example has to succeed.
+const FAILURES: &[(&str, u8, &str)] = &[];
+
+const JQ: Requirement = Requirement { name: "a JSON processor", probe: || optional_tool("jq") };
+
+#[test(long)]
+fn every_example_in_help_has_the_expected_outcome() {
+    run_examples(|example| !example.contains("jq "), 150);
+}
+
+#[test(needs(JQ))]
+fn every_example_in_help_that_uses_jq_has_the_expected_outcome() {
+    run_examples(|example| example.contains("jq "), 10);
+}
+
+fn run_examples(is_selected: fn(&str) -> bool, at_least: usize) {
+    let mut all = Vec::new();
+    examples(&[], &mut all);
+    for (start, _) in SETUP {
+        assert!(all.iter().any(|it| it.starts_with(start)), "no example starts with {start}");
+    }
+    for (example, ..) in FAILURES {
+        assert!(all.iter().any(|it| it == example), "there is no example {example}");
+    }
+    all.retain(|example| is_selected(example));
+    assert!(all.len() >= at_least, "{all:#?}");
+
+    let shell = Shell::start();
+    shell.prepare(FIXTURES);
+    let mut wrong = Vec::new();
+    for example in &all {
+        let setup = SETUP.iter().filter(|(start, _)| example.starts_with(start));
+        setup.for_each(|(_, commands)| shell.prepare(commands));
+        let outcome = shell.run(example);
+        let is_expected = match FAILURES.iter().find(|(failing, ..)| failing == example) {
+            None => outcome.is_success(),
+            Some((_, code, error)) => {
+                outcome.codes == [code.to_string()] && outcome.stderr.contains(error)
+            }
+        };
+        if !is_expected {
+            wrong.push(format!("{example}\n{outcome:?}"));
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n\n"));
+}
+
+#[derive(Debug)]
+struct Outcome {
+    /// The exit code of the shell.
+    status: Option<i32>,
+    /// The exit code of each `kvctl` that it ran.
+    codes: Vec<String>,
+    stderr: String,
+}
+
+impl Outcome {
+    fn is_success(&self) -> bool {
+        self.status == Some(0)
+            && !self.codes.is_empty()
+            && self.codes.iter().all(|code| code == "0")
+    }
+}
+
+/// A shell whose commands reach only the test's nodes and write only to the test's directory.
+struct Shell {
+    blank_nodes: Vec<Node>,
+    cluster: Cluster,
+}
+
+impl Shell {
+    fn start() -> Self {
+        let cluster = Cluster::start(3);
+        let mut blank_nodes =
+            Vec::from(["n4", "n5", "n6", "n16"].map(|it| Node::new(cluster.dir(), it)));
+        blank_nodes.iter_mut().for_each(Node::start);
+        let programs = cluster.dir().join("bin");
+        fs::create_dir(&programs).unwrap();
+        fs::create_dir(cluster.dir().join("work")).unwrap();
+        for (name, script) in STUBS.into_iter().chain([("kvctl", KVCTL_WRAPPER)]) {
+            write_program(&programs, name, script);
+        }
+        Self { blank_nodes, cluster }
+    }
+
+    fn prepare(&self, commands: &str) {
+        let outcome = self.run(commands);
+        assert!(outcome.is_success(), "{commands}\n{outcome:?}");
+    }
+
+    fn run(&self, commands: &str) -> Outcome {
+        let home = self.cluster.dir();
+        fs::write(home.join("codes"), "").unwrap();
+        let path = format!("{}:{}", home.join("bin").display(), std::env::var("PATH").unwrap());
+        let mut bash = Command::new("timeout");
+        bash.arg(PATIENCE.as_secs().to_string()).args(["bash", "-o", "pipefail", "-c"]);
+        bash.arg(self.localize(commands)).current_dir(home.join("work")).env_clear();
+        bash.env("PATH", path)
+            .env("HOME", home)
+            .env("EDITOR", "nano")
+            .env("KVCTL", binary("kvctl"));
+        bash.env("KVCTL_ENDPOINTS", &self.cluster.nodes[0].address).stdin(Stdio::null());
+        let output = bash.output().unwrap();
+        let codes = fs::read_to_string(home.join("codes")).unwrap();
+        let codes = codes.lines().map(str::to_owned).collect();
+        Outcome { status: output.status.code(), codes, stderr: text(&output.stderr) }
+    }
+
+    /// Replaces the addresses, paths and IDs in an example, and shortens benchmarks.
+    fn localize(&self, commands: &str) -> String {
+        let mut commands = commands.replace(":7400", "");
+        // n16 comes first, because the address of n1 is a prefix of its address.
+        for node in self.cluster.nodes.iter().chain(&self.blank_nodes).rev() {
+            commands = commands.replace(&format!("10.0.1.{}", &node.name[1..]), &node.address);
+        }
+        let endpoint = &self.cluster.nodes[0].address;
+        let replacements = [
+            ("10.0.2.4", free_address()),
+            ("--endpoint other", format!("--endpoint {endpoint}")),
+            ("n1=127.0.0.1 ", format!("n1={endpoint} ")),
+            ("op-7f3a1b2c", "deploy-812".into()),
+            (" --for 1m", String::new()),
+            ("kvctl bench", "kvctl bench --keys 20 --for 300ms --warm-up none".into()),
+            ("source <(kvctl completions zsh)", "kvctl completions zsh".into()),
+            (" /etc/", " etc/".into()),
+            (" /srv/", " srv/".into()),
+            (" /usr/", " usr/".into()),
+        ];
+        let commands =
+            replacements.iter().fold(commands, |text, (from, to)| text.replace(from, to));
+        assert!(!commands.contains("10.0."), "{commands} names an unknown host");
+        commands
+    }
+}
 
 fn help(words: &[String]) -> String {
     let output = Command::new(binary("kvctl")).args(words).arg("--help").output().unwrap();
@@ -44,91 +233,8 @@ fn examples(words: &[String], all: &mut Vec<String>) {
     }
 }
 
-/// The same, so that it reaches nobody but the cluster, writes nowhere but here, and ends soon.
-fn kept_here(example: &str, endpoint: &str) -> String {
-    let mut kept = String::new();
-    for word in example.split_inclusive(' ') {
-        let (bare, space) = (word.trim_end(), &word[word.trim_end().len()..]);
-        kept += &match bare.split_once("=10.0.") {
-            // Nobody listens at port 1.
-            Some((name, address)) => {
-                format!("{name}=127.0.{}:1", address.split(':').next().unwrap())
-            }
-            None => bare.replace("10.0.", "127.0.").replace(":7400", ":1"),
-        };
-        kept += space;
-    }
-    let instead = [
-        ("127.0.0.1:1", endpoint),
-        ("other:1", endpoint),
-        ("--for 1m", "--for 1s"),
-        ("bench put", "bench put --for 1s"),
-        ("bench get", "bench get --for 1s"),
-        ("source <(kvctl completions zsh)", "kvctl completions zsh"),
-        // It fails, for nobody is there, and would leave no plan for the examples after it.
-        ("-o json > p.json", "-o json > none.json"),
-    ];
-    let kept = instead.iter().fold(kept, |kept, (there, here)| kept.replace(there, here));
-    ["/etc/bash_completion.d", "/usr/local/share/man", "/srv"]
-        .iter()
-        .fold(kept, |kept, folder| kept.replace(folder, &format!(".{folder}")))
-}
-
-fn program(folder: &Path, name: &str, script: &str) {
+fn write_program(folder: &Path, name: &str, script: &str) {
     let path = folder.join(name);
     fs::write(&path, format!("#!/bin/bash\n{script}\n")).unwrap();
     fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
-}
-
-#[test]
-fn every_example_in_help_is_understood() {
-    let cluster = Cluster::start(3);
-    let endpoint = &cluster.nodes[0].address;
-    let home = tempfile::tempdir().unwrap();
-    let (programs, folder) = (home.path().join("bin"), home.path().join("here"));
-    for folder in [&programs, &folder.join("etc/bash_completion.d"), &folder.join("srv/www")] {
-        fs::create_dir_all(folder).unwrap();
-    }
-    for (name, script) in STAND_INS {
-        program(&programs, name, script);
-    }
-    if Command::new("jq").arg("--version").stdout(Stdio::null()).status().is_err() {
-        program(&programs, "jq", "cat > /dev/null");
-    }
-    let kvctl = binary("kvctl");
-    let script =
-        format!("{} \"$@\"; code=$?; echo \"$code $*\" >> ../codes; exit $code", kvctl.display());
-    program(&programs, "kvctl", &script);
-    for (name, bytes) in [
-        ("photo.jpg", "\u{7f}"),
-        ("v", "value"),
-        ("c", "kvc1."),
-        ("backup.jsonl", "{\"key\":\"user:42\",\"value\":\"1\"}"),
-        ("users.csv", "id,name\n1,Ann\n"),
-        ("topology.toml", "[[keyspaces]]\nname = \"default\"\nw = 1\n"),
-    ] {
-        fs::write(folder.join(name), bytes).unwrap();
-    }
-
-    let mut all = Vec::new();
-    examples(&[], &mut all);
-    assert!(all.len() > 100, "{all:#?}");
-    let mut wrong = Vec::new();
-    let path = format!("{}:{}", programs.display(), std::env::var("PATH").unwrap());
-    for example in &all {
-        let mut bash = Command::new("timeout");
-        bash.args(["2", "bash", "-c", &kept_here(example, endpoint)]).current_dir(&folder);
-        bash.env("PATH", &path).env("HOME", home.path()).env("EDITOR", "true");
-        bash.env("KVCTL_ENDPOINTS", endpoint).stdin(Stdio::null());
-        let output = bash.output().unwrap();
-        let codes = fs::read_to_string(home.path().join("codes")).unwrap_or_default();
-        let _ = fs::remove_file(home.path().join("codes"));
-        let is_wrong = |line: &str| WRONG.contains(&line.split(' ').next().unwrap());
-        let said = text(&output.stderr);
-        let is_no_shell = said.contains("syntax error") || output.status.code() == Some(127);
-        if is_no_shell || codes.lines().any(is_wrong) {
-            wrong.push(format!("{example}\n{said}"));
-        }
-    }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }

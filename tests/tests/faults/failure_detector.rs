@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 use tests::net;
 use tests::process::{Cluster, ok, text};
-use tests::{eventually, one_of_three};
+use tests::{eventually, one_of_three, throughout};
 
 /// A dead node is down for everybody after so long.
 const DOWN_WITHIN: Duration = Duration::from_secs(5);
@@ -106,11 +106,14 @@ fn shown(cluster: &Cluster, via: usize, name: &str) -> Value {
 /// Waits until `kvctl nodes show` tells through node `via` that the others think so.
 fn wait_for_views(cluster: &Cluster, via: usize, name: &str, expected: &Value) {
     let mut last = Value::Null;
-    let until = Instant::now() + Duration::from_secs(20);
-    while last != *expected {
-        assert!(Instant::now() < until, "{name} as n{} shows it: {last}", via + 1);
-        last = shown(cluster, via, name)["views"].clone();
-    }
+    eventually(&format!("n{} to show {name} as {expected}", via + 1), || {
+        let views = shown(cluster, via, name)["views"].clone();
+        if views != last {
+            eprintln!("n{} shows {name} as {views}", via + 1);
+            last = views;
+        }
+        (last == *expected).then_some(())
+    });
 }
 
 #[test]
@@ -189,16 +192,15 @@ fn a_node_that_only_one_other_cannot_reach_stays_up_and_writes_go_on() {
         let before = changes(&cluster);
         let clients = [0, 1, 2].map(|via| cluster.client(via));
         net.cut_one_way(0, 1);
-        let since = Instant::now();
         let mut written = 0;
-        while since.elapsed() < Duration::from_secs(15) {
+        throughout(Duration::from_secs(15), || {
             for (via, client) in clients.iter().enumerate() {
                 let put = put(&format!("k{written}"), 2);
                 let done = cluster.block_on(async { client.kv().put(put).await });
                 done.unwrap_or_else(|status| panic!("through n{}: {status}", via + 1));
                 written += 1;
             }
-        }
+        });
         eprintln!("{written} writes went through");
         expect_calm(&cluster, &before);
         for (via, about) in [(0, "n2"), (1, "n1")] {
@@ -246,8 +248,7 @@ fn a_network_that_loses_a_fifth_of_all_packets_brings_nobody_down() {
         wait_until_seen(&cluster, &[0, 1, 2], &[0, 1, 2], NodeState::Up);
         let before = changes(&cluster);
         net.lossy(20);
-        let until = Instant::now() + Duration::from_secs(20);
-        while Instant::now() < until {
+        throughout(Duration::from_secs(20), || {
             for (via, about) in pairs(&[0, 1, 2], &[0, 1, 2]) {
                 assert!(
                     !sees(&cluster, via, about, NodeState::Down),
@@ -256,7 +257,7 @@ fn a_network_that_loses_a_fifth_of_all_packets_brings_nobody_down() {
                     about + 1
                 );
             }
-        }
+        });
         expect_calm(&cluster, &before);
     });
 }
@@ -288,10 +289,9 @@ fn two_halves_that_took_each_other_for_dead_are_whole_again_soon_after_they_meet
         // Not only those with a link know it: the others vouch for who is cut off from one.
         let before = changes(&cluster);
         net.cut(0, 2);
-        let until = Instant::now() + Duration::from_secs(5);
-        while Instant::now() < until {
+        throughout(Duration::from_secs(5), || {
             assert!(sees(&cluster, 0, 2, NodeState::Up) && sees(&cluster, 2, 0, NodeState::Up));
-        }
+        });
         expect_calm(&cluster, &before);
     });
 }

@@ -19,7 +19,7 @@ fn all_answered(ended: &tests::scenario::Ended) {
     }
 }
 
-#[test]
+#[test(long)]
 fn one_of_three_is_killed_twice() {
     let mut scenario = Scenario::start(3);
     for victim in [1, 2] {
@@ -31,7 +31,7 @@ fn one_of_three_is_killed_twice() {
     scenario.end();
 }
 
-#[test]
+#[test(long)]
 fn one_of_five_is_killed() {
     let mut scenario = Scenario::start(5);
     scenario.cluster.nodes[3].kill();
@@ -41,7 +41,7 @@ fn one_of_five_is_killed() {
     scenario.end();
 }
 
-#[test]
+#[test(long)]
 fn with_two_of_three_killed_sloppy_goes_on_and_strict_refuses_in_words() {
     let mut scenario = Scenario::start(3);
     scenario.cluster.nodes[1].kill();
@@ -72,7 +72,7 @@ fn with_two_of_three_killed_sloppy_goes_on_and_strict_refuses_in_words() {
     scenario.end();
 }
 
-#[test]
+#[test(long)]
 fn all_are_killed_at_once() {
     let mut scenario = Scenario::start(3);
     scenario.pass(300);
@@ -82,7 +82,7 @@ fn all_are_killed_at_once() {
     scenario.end();
 }
 
-#[test]
+#[test(long)]
 fn one_of_three_stands_still_for_ten_seconds() {
     let scenario = Scenario::start(3);
     scenario.cluster.nodes[1].signal(Signal::STOP);
@@ -95,7 +95,7 @@ fn one_of_three_stands_still_for_ten_seconds() {
     all_answered(&scenario.end());
 }
 
-#[test]
+#[test(long)]
 fn a_node_that_keeps_hints_is_killed_while_it_hands_them_over() {
     let mut scenario = Scenario::start_with(3, |options| Options { keys: 300, ..options });
     scenario.cluster.nodes[2].kill();
@@ -129,7 +129,7 @@ fn kept(cluster: &Cluster, node: &str, target: &str) -> u64 {
     of.map(|hint| hint["keys"].as_str().unwrap().parse::<u64>().unwrap()).sum()
 }
 
-#[test]
+#[test(long)]
 fn a_node_is_wiped() {
     let mut scenario = Scenario::start(3);
     scenario.pass(200);
@@ -141,7 +141,7 @@ fn a_node_is_wiped() {
     scenario.end();
 }
 
-#[test]
+#[test(long)]
 fn a_node_is_put_back_from_an_older_copy() {
     // No deletes: what was deleted and reaped since the copy was made is back with it, as a write
     // that this node alone has.
@@ -161,7 +161,7 @@ fn a_node_is_put_back_from_an_older_copy() {
     scenario.end();
 }
 
-#[test]
+#[test(long)]
 fn keys_are_deleted_while_a_replica_is_away() {
     let change = |options| Options { delete_percent: 60, keys: 60, ..options };
     let mut scenario = Scenario::start_with(3, change);
@@ -192,7 +192,7 @@ fn start_in(net: &Net, nodes: usize) -> Scenario {
     Scenario::on(net.cluster_with(nodes, tests::scenario::prepare), |options| options)
 }
 
-#[test(needs(NETWORK))]
+#[test(long, needs(NETWORK))]
 fn halves_are_cut_apart_and_both_take_writes() {
     net::within(|net| {
         let mut scenario = start_in(net, 4);
@@ -220,7 +220,7 @@ fn halves_are_cut_apart_and_both_take_writes() {
     });
 }
 
-#[test(needs(NETWORK))]
+#[test(long, needs(NETWORK))]
 fn what_one_node_sends_another_is_lost() {
     net::within(|net| {
         let scenario = start_in(net, 3);
@@ -232,7 +232,7 @@ fn what_one_node_sends_another_is_lost() {
     });
 }
 
-#[test(needs(NETWORK))]
+#[test(long, needs(NETWORK))]
 fn only_one_node_reaches_all_others() {
     net::within(|net| {
         let scenario = start_in(net, 5);
@@ -244,7 +244,7 @@ fn only_one_node_reaches_all_others() {
     });
 }
 
-#[test(needs(NETWORK))]
+#[test(long, needs(NETWORK))]
 fn a_fifth_of_all_packets_is_lost() {
     net::within(|net| {
         let scenario = start_in(net, 3);

@@ -25,7 +25,7 @@ struct Progress {
     failure: Option<String>,
 }
 
-#[test]
+#[test(long)]
 fn every_response_matches_the_reference_model() {
     let operations = super::run_size("KVD_CONFORMANCE_OPS", 10_000);
     let (spec, keyspaces) = (Spec::read(), Keyspace::all());

@@ -1,10 +1,10 @@
 //! Contexts and stored clocks stay small, and never at the cost of safety.
 
 use super::fixture::{BLIND, Key, Reply, configure, create, kill_replicas, now_ms, ready, start};
-use super::size;
 use std::path::PathBuf;
 use tests::eventually;
-use tests::process::{Cluster, Node, ok};
+use tests::process::{Cluster, Node, ok, start_all};
+use tests::size;
 use tests::topology::{wait_until_all_up, wait_until_healed, wait_until_level_active};
 
 /// A clock with more entries than this is due for retirement.
@@ -18,9 +18,7 @@ fn wait_for_retirement(cluster: &Cluster, key: &Key) {
 
 fn crash_all(cluster: &mut Cluster) {
     cluster.nodes.iter_mut().for_each(Node::kill);
-    std::thread::scope(|scope| {
-        cluster.nodes.iter_mut().for_each(|node| _ = scope.spawn(|| node.start()));
-    });
+    start_all(&mut cluster.nodes);
     wait_until_all_up(cluster);
 }
 

@@ -227,7 +227,7 @@ fn fallbacks_keep_counting_while_all_replicas_are_down() {
     let key = Key::new(&cluster, "default", "n");
     assert_eq!(key.add(0, 1_000_000, &[]).sum(), 1_000_000);
     let (replicas, fallbacks) = kill_replicas(&mut cluster, &key);
-    let adds = super::size(140, 10_000);
+    let adds = tests::size(140, 10_000);
     for add in 0..adds {
         key.add(fallbacks[add % 2], 1, &[]).expect(200).expect_small_headers();
     }

@@ -10,7 +10,7 @@ use tests::topology::{
     throttle, try_apply, try_plan, wait_until_done, wait_until_percent, wait_until_settled,
 };
 
-#[test]
+#[test(long)]
 fn a_joiner_that_dies_for_good_is_removed() {
     let mut scenario = slow(3, (3, 2, 2));
     let new = scenario.cluster.more();
@@ -35,7 +35,7 @@ fn a_joiner_that_dies_for_good_is_removed() {
     all_answered(&scenario.end());
 }
 
-#[test]
+#[test(long)]
 fn an_old_owner_that_dies_for_good_is_removed() {
     let mut scenario = slow(3, (3, 2, 2));
     let new = scenario.cluster.more();
@@ -60,7 +60,7 @@ fn an_old_owner_that_dies_for_good_is_removed() {
 }
 
 /// A node that is leaving dies for good on its way: removed a second time, as dead.
-#[test]
+#[test(long)]
 fn a_leaver_that_dies_for_good_is_removed() {
     let mut scenario = slow(4, (3, 2, 2));
     let client = scenario.cluster.client(0);
@@ -80,7 +80,7 @@ fn a_leaver_that_dies_for_good_is_removed() {
 }
 
 /// Nobody asks for anything while it leaves, so nothing delays its end.
-#[test]
+#[test(long)]
 fn who_leaves_an_idle_cluster_has_told_the_others_that_it_has() {
     let mut cluster = Cluster::start_with(5, prepare);
     for name in ["n5", "n4"] {
@@ -95,7 +95,7 @@ fn who_leaves_an_idle_cluster_has_told_the_others_that_it_has() {
 
 /// With `--w 1` a write may be on one node alone. It counts like any other: a copy that has not got it
 /// is none, and a plan that takes this node away says so.
-#[test]
+#[test(long)]
 fn what_one_node_alone_acknowledged_is_found_after_a_join_and_named_in_a_plan() {
     const KEYS: usize = 200;
     // Nothing but the moves brings anybody what it lacks.
@@ -180,19 +180,19 @@ fn an_owner_is_killed_and_comes_back(nodes: usize, quorum: (u32, u32, u32)) -> E
     scenario.end()
 }
 
-#[test]
+#[test(long)]
 fn five_three_three_while_an_owner_is_killed() {
     all_answered(&an_owner_is_killed_and_comes_back(5, (5, 3, 3)));
 }
 
-#[test]
+#[test(long)]
 fn two_two_one_while_an_owner_is_killed() {
     // R = N: gets of what the dead one holds fail while it is dead. What is answered is right.
     an_owner_is_killed_and_comes_back(3, (2, 2, 1));
 }
 
 /// W = N: a dead owner holds the change up, and nothing else.
-#[test]
+#[test(long)]
 fn three_one_three_while_an_owner_is_killed() {
     an_owner_is_killed_and_comes_back(3, (3, 1, 3));
 }

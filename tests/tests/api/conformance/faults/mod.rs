@@ -218,7 +218,7 @@ fn number(exchange: &Exchange) -> Option<usize> {
     Some(if answer.status == 404 { 0 } else { text(&answer.body).parse().unwrap() })
 }
 
-#[test(needs(NETWORK))]
+#[test(long, needs(NETWORK))]
 fn histories_under_faults_keep_the_documented_guarantees() {
     tests::net::within(|net| {
         let seed = seed_of_run();

@@ -34,7 +34,7 @@ fn sessions_and_rate_limits_keep_their_guarantees_behind_nginx() {
     for (name, flags) in SESSION_KEYSPACES.iter().chain(&LIMITER_KEYSPACES) {
         create(&cluster, name, flags);
     }
-    let seconds = super::size(15, 600);
+    let seconds = tests::size(15, 600);
     let client = &Client::new(&nginx.address, now_ms() + seconds * 1000);
     let (mut rng, mut kills) = (Rng::new(seed_of_run()), 0);
     let (stores, limiters) = std::thread::scope(|scope| {
