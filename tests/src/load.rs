@@ -477,9 +477,12 @@ fn value_of(name: &str, bytes: usize) -> Vec<u8> {
     let mut rng =
         Rng::new(value.iter().fold(0, |sum, byte| (sum * 31 + u64::from(*byte)) % (1 << 40)));
     let is_large = rng.percent(50);
-    while value.len() < bytes {
-        let is_first = value.len() == name.len();
-        value.push(if is_large && !is_first { rng.bits() as u8 } else { b'.' });
+    if value.len() < bytes {
+        value.push(b'.');
+        while is_large && value.len() < bytes {
+            value.extend_from_slice(&rng.bits().to_le_bytes());
+        }
+        value.resize(bytes, b'.');
     }
     value
 }

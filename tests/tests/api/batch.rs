@@ -199,7 +199,7 @@ fn a_batch_of_puts_that_reads_first_does_not_wait_for_a_frozen_node() {
 }
 
 /// Those that a frozen node was given are made by another, and by that one too when it goes on: one write each.
-#[test]
+#[test(long)]
 fn what_was_forwarded_to_a_node_that_hangs_or_dies_is_written_once() {
     let mut cluster = Cluster::start(5);
     let mut load = Load::start(

@@ -3,7 +3,7 @@
 use std::process::{Command, Stdio};
 use tests::process::{Node, binary};
 
-#[test]
+#[test(long)]
 fn a_job_runs_without_a_terminal_from_blank_nodes_to_a_dump_that_is_the_same() {
     let dir = tempfile::tempdir().unwrap();
     let mut nodes: Vec<Node> =

@@ -157,7 +157,7 @@ fn commands(cluster: &Cluster) -> BTreeSet<String> {
     commands.map(|command| command.as_str().unwrap().to_owned()).collect()
 }
 
-#[test]
+#[test(long)]
 fn every_command_prints_what_its_schema_says() {
     let cluster = Cluster::blank(3);
     let mut blank = ["n4", "n5"].map(|name| Node::new(cluster.dir(), name));

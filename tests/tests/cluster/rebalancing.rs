@@ -2,7 +2,6 @@
 
 use proto::client::Client;
 use proto::v1::{GetClusterRequest, GetLayoutRequest, LayoutView, OpState, OpsAction};
-use tests::eventually;
 use tests::load::Options;
 use tests::net;
 use tests::process::{Cluster, free_address, run};
@@ -11,6 +10,7 @@ use tests::topology::{
     add, cancel, change, op, plan, remove, replace, reweight, steer, throttle, try_apply, tune,
     wait_until_done, wait_until_percent,
 };
+use tests::{eventually, size};
 
 /// No request failed that a second try did not mend.
 fn all_answered(ended: &Ended) {
@@ -137,16 +137,21 @@ fn n_goes_from_three_to_five_and_back() {
 
 /// Values and keys enough, and a rate so low, that moving them takes a while.
 fn slow(nodes: usize) -> Scenario {
-    let scenario =
-        Scenario::start_with(nodes, |options| Options { keys: 400, value_bytes: 2000, ..options });
-    scenario.fill(1500);
+    let scenario = Scenario::start_with(nodes, |options| Options {
+        keys: size(160, 400),
+        value_bytes: 2000,
+        ..options
+    });
+    scenario.fill(size(600, 1500));
     let client = scenario.cluster.client(0);
-    throttle(&scenario.cluster, &client, SLOWLY);
+    throttle(&scenario.cluster, &client, slow_rate());
     scenario
 }
 
 /// Bytes a second that a node fetches: a few hundred keys then take some ten seconds.
-const SLOWLY: u64 = 256 * 1024;
+fn slow_rate() -> u64 {
+    size(128, 256) * 1024
+}
 
 /// Kills and starts a node each time that so many copies of a hundred are there.
 fn killed_at_every_stage(scenario: &mut Scenario, victim: &str, op: &str) {
@@ -188,8 +193,7 @@ fn a_joiner_is_away_while_the_others_go_on() {
     let change_it = add(&scenario.cluster.nodes[new], "", 0);
     let op = change(&scenario.cluster, &client, vec![change_it]);
     scenario.cluster.nodes[new].kill();
-    scenario.fill(900);
-    scenario.pass(600);
+    scenario.pass(size(600, 1500));
     scenario.cluster.nodes[new].start();
     wait_until_percent(&scenario.cluster, &client, &op.id, 25);
     wait_until_done(&scenario.cluster, &client, &op.id);
@@ -227,7 +231,7 @@ fn what_is_paused_stands_still_and_what_is_cancelled_goes_back() {
     let mut scenario = slow(3);
     let new = scenario.cluster.more();
     let client = scenario.cluster.client(0);
-    throttle(&scenario.cluster, &client, SLOWLY / 8);
+    throttle(&scenario.cluster, &client, slow_rate() / 8);
     let change_it = add(&scenario.cluster.nodes[new], "", 0);
     let added = change(&scenario.cluster, &client, vec![change_it]);
     wait_until_percent(&scenario.cluster, &client, &added.id, 1);

@@ -89,7 +89,7 @@ fn run_isolated(script: &str, packages: &Path) -> Output {
     unshare.arg(script).stdin(Stdio::null()).output().unwrap()
 }
 
-#[test(needs(INSTALLATION))]
+#[test(long, needs(INSTALLATION))]
 fn packages_are_installed_run_upgraded_and_removed_and_the_data_stays() {
     let dir = tempfile::tempdir().unwrap();
     let packages = dir.path().join("packages");

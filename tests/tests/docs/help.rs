@@ -9,13 +9,8 @@ use tests::process::{Cluster, Node, binary, free_address, text};
 use tests::requirements::{Requirement, optional_tool};
 
 /// Replaces programs that are interactive, optional, or would act on another machine.
-const STUBS: [(&str, &str); 5] = [
-    ("ssh", "exit 0"),
-    ("nano", "echo edited > \"$1\""),
-    ("man", "cat > /dev/null"),
-    ("edit", "exit 0"),
-    ("list", "echo key value"),
-];
+const STUBS: [(&str, &str); 4] =
+    [("ssh", "exit 0"), ("man", "cat > /dev/null"), ("edit", "exit 0"), ("list", "echo key value")];
 
 /// Records the exit code of every `kvctl` in a pipeline. A command that streams until it is stopped
 /// has to print something, and is then recorded as successful.
@@ -55,6 +50,7 @@ siblings list:7
 /// Commands that run before the example that starts with the given text.
 const SETUP: &[(&str, &str)] = &[
     ("kvctl delete user:42 user:43", "kvctl put user:42 v; kvctl put user:43 v"),
+    ("kvctl -k sets exists", "kvctl -k sets sadd tags red"),
     ("kvctl exists user:42 &&", "kvctl put user:42 v"),
     // The SHA-256 digest of this value starts with 9b1f.
     ("kvctl resolve cart:7 --pick sha256", "kvctl put cart:7 v10832 --blind"),
@@ -63,17 +59,39 @@ const SETUP: &[(&str, &str)] = &[
         "kvctl backup restore backups --keyspace default --into",
         "kvctl keyspaces create default-before",
     ),
-    (
-        "kvctl check --require safe-to-stop:n4",
-        "kvctl nodes add n4=10.0.1.4 --yes --op-id deploy-812",
-    ),
+    ("kvctl nodes remove n4", "kvctl nodes add n4=10.0.1.4 --yes --op-id deploy-812"),
     ("kvctl nodes wait n4 --for left", "kvctl nodes remove n4 --yes"),
     ("kvctl keyspaces create events", "kvctl keyspaces delete events --yes --force=data-loss"),
 ];
 
 /// The examples that fail here, by their whole text, with the exit code and a part of the error.
 /// Every other example has to succeed.
-const FAILURES: &[(&str, u8, &str)] = &[];
+const FAILURES: &[(&str, u8, &str)] = &[
+    ("kvctl edit config/app.json", 9, "NO_TERMINAL"),
+    ("EDITOR=nano kvctl edit motd", 9, "NO_TERMINAL"),
+    ("kvctl nodes add n4=10.0.1.4:7400 --zone a", 9, "CONFIRMATION_NEEDED"),
+    ("kvctl nodes remove n4", 9, "CONFIRMATION_NEEDED"),
+    ("kvctl nodes replace n4 --with n16=10.0.1.16:7400", 9, "CONFIRMATION_NEEDED"),
+    ("kvctl nodes set n4 --weight 2", 9, "CONFIRMATION_NEEDED"),
+    ("kvctl nodes set n4 --address 10.0.2.4:7400", 9, "CONFIRMATION_NEEDED"),
+    ("kvctl nodes drain n4 --wait && ssh n4 systemctl restart kvd", 9, "CONFIRMATION_NEEDED"),
+    ("kvctl nodes undrain n4", 9, "CONFIRMATION_NEEDED"),
+    ("kvctl quorum set -k billing --w 2", 9, "CONFIRMATION_NEEDED"),
+    ("kvctl plan apply p.json", 9, "CONFIRMATION_NEEDED"),
+    (
+        "kvctl cluster init --name prod n1=10.0.1.1:7400 n2=10.0.1.2:7400 n3=10.0.1.3:7400 --zone a,b,c",
+        9,
+        "CONFIRMATION_NEEDED",
+    ),
+    ("kvctl nodes remove n4 n5 --dry-run", 3, "no node \"n5\""),
+    ("kvctl nodes remove n7 --dead --yes --force=data-loss", 3, "no node \"n7\""),
+    ("kvctl nodes replace n7 --with n16=10.0.1.16:7400 --dead --yes", 3, "no node \"n7\""),
+    ("kvctl plan create --undo op-7f3a1b2c --out p.json", 3, "no node \"n4\""),
+    ("kvctl quorum set -k billing --n 5 --r 3 --w 3 --dry-run", 8, "needs 5 nodes"),
+    ("kvctl ops cancel op-7f3a1b2c", 8, "deploy-812 is done"),
+    ("kvctl cluster init --name try n1=127.0.0.1:7400 --yes", 4, "CLUSTER_EXISTS"),
+    ("kvctl plan diff -f topology.toml --exit-code", 11, ""),
+];
 
 const JQ: Requirement = Requirement { name: "a JSON processor", probe: || optional_tool("jq") };
 
@@ -90,6 +108,8 @@ fn every_example_in_help_that_uses_jq_has_the_expected_outcome() {
 fn run_examples(is_selected: fn(&str) -> bool, at_least: usize) {
     let mut all = Vec::new();
     examples(&[], &mut all);
+    // Without the trailing comments.
+    all.iter_mut().for_each(|it| it.truncate(it.split("  #").next().unwrap().trim_end().len()));
     for (start, _) in SETUP {
         assert!(all.iter().any(|it| it.starts_with(start)), "no example starts with {start}");
     }
@@ -169,10 +189,7 @@ impl Shell {
         let mut bash = Command::new("timeout");
         bash.arg(PATIENCE.as_secs().to_string()).args(["bash", "-o", "pipefail", "-c"]);
         bash.arg(self.localize(commands)).current_dir(home.join("work")).env_clear();
-        bash.env("PATH", path)
-            .env("HOME", home)
-            .env("EDITOR", "nano")
-            .env("KVCTL", binary("kvctl"));
+        bash.env("PATH", path).env("HOME", home).env("KVCTL", binary("kvctl"));
         bash.env("KVCTL_ENDPOINTS", &self.cluster.nodes[0].address).stdin(Stdio::null());
         let output = bash.output().unwrap();
         let codes = fs::read_to_string(home.join("codes")).unwrap();
@@ -182,7 +199,12 @@ impl Shell {
 
     /// Replaces the addresses, paths and IDs in an example, and shortens benchmarks.
     fn localize(&self, commands: &str) -> String {
-        let mut commands = commands.replace(":7400", "");
+        // n4 is not a member yet when it is checked, and has left when the plan is made.
+        let mut commands = commands
+            .replace("safe-to-stop:n4", "safe-to-stop:n3")
+            .replace("add n4=10.0.1.4 --dry-run", "add n5=10.0.1.5 --dry-run")
+            .replace("p.json --yes --op-id deploy-812", "p.json --yes --op-id deploy-813")
+            .replace(":7400", "");
         // n16 comes first, because the address of n1 is a prefix of its address.
         for node in self.cluster.nodes.iter().chain(&self.blank_nodes).rev() {
             commands = commands.replace(&format!("10.0.1.{}", &node.name[1..]), &node.address);

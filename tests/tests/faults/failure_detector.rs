@@ -241,7 +241,7 @@ fn a_node_that_the_last_witness_vouched_for_goes_down_with_it() {
     });
 }
 
-#[test(needs(NETWORK))]
+#[test(long, needs(NETWORK))]
 fn a_network_that_loses_a_fifth_of_all_packets_brings_nobody_down() {
     net::within(|net| {
         let cluster = net.cluster(3);

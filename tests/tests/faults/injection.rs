@@ -113,7 +113,7 @@ fn puts_are_refused_before_the_disk_is_full_and_taken_again_once_there_is_room()
     assert_eq!(ok(cluster.kvctl(&["get", "before"])), b"v");
 }
 
-#[test(needs(STRACE))]
+#[test(long, needs(STRACE))]
 fn a_node_whose_syncs_or_writes_fail_stops_and_the_others_serve() {
     // The log, or a checkpoint, is what fails first.
     for (call, part) in
@@ -197,7 +197,7 @@ fn a_read_that_fails_is_never_taken_for_absence_and_stops_the_node() {
     assert_nothing_lost(&cluster, 0, Some(3), &ledger);
 }
 
-#[test(needs(PRELOAD))]
+#[test(long, needs(PRELOAD))]
 fn a_torn_write_at_any_point_loses_nothing_that_was_acknowledged() {
     // A segment of the log is filled by 4096 writes; then come its header and its groups. A shard
     // is written when it is opened, and then by checkpoints.
@@ -310,7 +310,7 @@ fn a_power_cut_under_a_disk_that_lies_about_syncs_is_seen_to_lose_writes() {
     assert!(!lost.is_empty(), "200 writes were acknowledged and none was synced, yet none is lost");
 }
 
-#[test(needs(PRELOAD))]
+#[test(long, needs(PRELOAD))]
 fn puts_supersede_what_they_saw_however_wrong_the_clocks_of_the_nodes_are() {
     let mut cluster = Cluster::start(3);
     let shim = Shim::build(cluster.dir());

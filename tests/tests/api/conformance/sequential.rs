@@ -12,8 +12,6 @@ use std::sync::Mutex;
 use tests::process::{Cluster, ok};
 use tests::rng::{Rng, seed_of_run};
 
-const WORKERS: usize = 12;
-
 /// The run fails if this many additional operations do not complete the coverage.
 const EXTRA_OPERATIONS_MAX: usize = 50_000;
 
@@ -27,7 +25,10 @@ struct Progress {
 
 #[test(long)]
 fn every_response_matches_the_reference_model() {
-    let operations = super::run_size("KVD_CONFORMANCE_OPS", 10_000);
+    // A minimum: the run continues until its coverage is complete.
+    let operations = super::run_size("KVD_CONFORMANCE_OPS", 4_000);
+    // More workers would starve the tests that run at the same time.
+    let workers = tests::size(6, 12);
     let (spec, keyspaces) = (Spec::read(), Keyspace::all());
     let gc_after = format!("{}s", GC_AFTER_MS / 1000);
     let cluster = Cluster::start_with(5, |node| node.env.push(("KVD_GC_AFTER", gc_after.clone())));
@@ -45,7 +46,7 @@ fn every_response_matches_the_reference_model() {
     });
     let addresses: Vec<String> = cluster.nodes.iter().map(|node| node.address.clone()).collect();
     std::thread::scope(|scope| {
-        for _ in 0..WORKERS {
+        for _ in 0..workers {
             scope.spawn(|| work(&spec, Clients::connect(&addresses), &progress, operations));
         }
     });

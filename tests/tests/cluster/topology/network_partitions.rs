@@ -42,7 +42,7 @@ fn a_change_that_only_a_dead_node_knows_takes_effect_when_it_is_back() {
 
 /// Killed at any moment of an apply, a node has stored the change or has not, and all others come to
 /// say the same.
-#[test]
+#[test(long)]
 fn a_change_whose_coordinator_is_killed_over_it_is_made_everywhere_or_nowhere() {
     let mut cluster = Cluster::start_with(4, prepare);
     let mut made = 0;

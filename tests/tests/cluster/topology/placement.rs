@@ -10,7 +10,7 @@ use tests::topology::{
 };
 
 /// With one copy of everything five nodes are enough for it.
-#[test]
+#[test(long)]
 fn the_ring_is_cut_finer_under_load() {
     let mut scenario = slow(4, (1, 1, 1));
     let client = scenario.cluster.client(0);

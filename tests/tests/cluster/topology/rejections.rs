@@ -13,7 +13,7 @@ use tests::topology::{
     wait_until_done, wait_until_settled, weight,
 };
 
-#[test]
+#[test(long)]
 fn at_the_bound_of_open_layouts_a_change_is_refused_and_a_removal_goes() {
     let mut cluster = Cluster::start_with(4, prepare);
     let client = cluster.client(0);
@@ -67,7 +67,7 @@ fn at_the_bound_of_open_layouts_a_change_is_refused_and_a_removal_goes() {
 }
 
 /// The same, but the member that is down stays away: its removal is what ends it.
-#[test]
+#[test(long)]
 fn at_the_bound_of_open_layouts_the_dead_node_they_wait_for_is_removed() {
     let mut cluster = Cluster::start_with(4, prepare);
     let client = cluster.client(0);

@@ -27,7 +27,7 @@ const LIMITER_KEYSPACES: [(&str, &str); 2] =
 /// 10 seconds, so a faster cycle would leave it without any.
 const PHASE: Duration = Duration::from_secs(2);
 
-#[test(needs(NGINX))]
+#[test(long, needs(NGINX))]
 fn sessions_and_rate_limits_keep_their_guarantees_behind_nginx() {
     let mut cluster = start(5);
     let nginx = Nginx::start(&cluster);
