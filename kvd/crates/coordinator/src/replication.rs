@@ -59,6 +59,7 @@ pub(crate) struct Plan {
 }
 
 /// The result of [`replicate_batch`] for one put.
+#[allow(clippy::large_enum_variant, reason = "the large variant is the common one")]
 pub(crate) enum Batched {
     /// The put reached its quorum.
     Acknowledged(WriteReply),

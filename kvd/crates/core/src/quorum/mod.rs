@@ -4,7 +4,7 @@
 //! |---|---|
 //! | [`sizes`] | N, R and W of a request |
 //! | [`route`] | The choice of coordinator, and of the replicas to read |
-//! | [`write`] | A put or delete |
+//! | [`mod@write`] | A put or delete |
 //! | [`forward`] | The retry policies of forwarded writes |
 //! | [`read`] | A get |
 //! | [`read_many`] | A batch of gets |
