@@ -139,7 +139,11 @@ fn policy_cells(keyspace: &Keyspace) -> Vec<Cell> {
 
 /// What comes of its values: the last columns, as they came last.
 fn terms_cells(keyspace: &Keyspace) -> [Cell; 3] {
-    let time = |ttl_ms| duration::format(Duration::from_millis(ttl_ms));
+    // A setting is shown exactly, even if that takes a smaller unit.
+    let time = |ttl_ms| {
+        let short = duration::format(Duration::from_millis(ttl_ms));
+        if duration::parse_ms(&short) == Some(ttl_ms) { short } else { proto::ttl::text(ttl_ms) }
+    };
     let ttl = match (keyspace.ttl_ms, keyspace.ttl_max_ms) {
         (0, 0) => "-".into(),
         (ttl_ms, 0) => time(ttl_ms).into(),

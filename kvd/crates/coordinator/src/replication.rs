@@ -159,7 +159,7 @@ pub(crate) async fn replicate_batch(
     }
     let ends = join_all(groups.iter_mut().map(|group| group.run_group(&calls, &local))).await;
 
-    // The calls named this layout. Under a newer one the puts may be where no read finds them.
+    // The calls named this layout. Under a newer one, reads may no longer query these replicas.
     let is_current = node.cluster().is_ok_and(|now| now.digest == cluster.digest);
     let mut is_acknowledged = vec![false; puts.len()];
     for ((mut group, end), members) in groups.into_iter().zip(ends).zip(by_quorum.values()) {
@@ -401,7 +401,7 @@ impl Replication {
     }
 
     /// Whether this node has learned of no new replicas since the attempt started. Otherwise the write may
-    /// be where no read finds it.
+    /// be stored only on nodes that reads no longer query.
     fn covers_current_layout(&self) -> bool {
         let now = self.node.cluster();
         now.is_ok_and(|now| now.covers(&self.write.key, &self.known) == Coverage::Known)

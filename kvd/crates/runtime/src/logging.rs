@@ -2,27 +2,37 @@
 
 use crate::stderr::{self, LogFormat};
 
-/// Log targets of released versions, and the modules that now contain their code. More specific
-/// targets come first.
-const RELEASED_TARGETS: [(&str, &[&str]); 20] = [
+/// Log targets of released versions, and the modules that now log their messages.
+const RELEASED_TARGETS: &[(&str, &[&str])] = &[
     ("kvd::access", &["kvd_net::access"]),
+    ("kvd::cluster", &["kvd_cluster", "kvd_coordinator", "kvd_maintenance"]),
     ("kvd::cluster::change", &["kvd_maintenance::change"]),
     ("kvd::cluster::heal", &["kvd_maintenance::repair"]),
+    ("kvd::cluster::heal::expire", &["kvd_maintenance::repair::lease_expiry"]),
+    ("kvd::cluster::heal::repair", &["kvd_maintenance::repair::scheduler"]),
     ("kvd::cluster::link", &["kvd_cluster::link"]),
+    ("kvd::cluster::link::far_end", &["kvd_cluster::link::inbound"]),
     ("kvd::cluster::members", &["kvd_cluster::membership"]),
     ("kvd::cluster::moves", &["kvd_maintenance::rebalance"]),
     ("kvd::cluster::node", &["kvd_cluster::node"]),
     ("kvd::cluster::operate", &["kvd_maintenance::admin"]),
     ("kvd::cluster::replica", &["kvd_cluster::replica"]),
+    ("kvd::cluster::replica::damaged", &["kvd_cluster::replica::corrupt"]),
     ("kvd::cluster::request", &["kvd_coordinator", "kvd_cluster::proposer"]),
-    ("kvd::cluster", &["kvd_cluster", "kvd_coordinator", "kvd_maintenance"]),
+    ("kvd::cluster::request::batch::sending", &["kvd_coordinator::replication"]),
+    ("kvd::cluster::request::register::decide", &["kvd_cluster::proposer"]),
+    ("kvd::cluster::request::scan::ask", &["kvd_coordinator::scan::replica"]),
+    ("kvd::cluster::request::under_way", &["kvd_coordinator::replication"]),
     ("kvd::door", &["kvd_net::listener"]),
+    ("kvd::door::intake", &["kvd_net::listener::admission"]),
     ("kvd::panics", &["kvd_runtime::panics"]),
     ("kvd::preemption", &["kvd_runtime::preemption"]),
     ("kvd::stderr", &["kvd_runtime::stderr"]),
     ("kvd::storage", &["kvd_storage"]),
+    ("kvd::storage::engine::collecting", &["kvd_storage::engine::value_log_gc"]),
     ("kvd::supervisor", &["kvd_runtime::systemd"]),
-    ("kvd::telemetry", &["kvd_cluster::node::events", "kvd_net::spans"]),
+    ("kvd::telemetry", &["kvd::telemetry", "kvd_net::spans"]),
+    ("kvd::telemetry::spans", &["kvd_net::spans"]),
     ("kvd::threads", &["kvd_runtime::threads"]),
     ("kvd::tls", &["kvd_net::tls"]),
 ];
@@ -45,20 +55,22 @@ pub fn start(format: LogFormat, filter: &str) -> Result<(), String> {
     started.map_err(|error| error.to_string())
 }
 
-/// Translates the targets of released versions, which would otherwise match nothing. A target below
-/// one of [`RELEASED_TARGETS`] selects that whole subsystem.
+/// Translates the targets of released versions, which would otherwise match nothing.
 fn with_current_targets(filter: &str) -> String {
-    let directives = filter.split(',').map(|directive| {
-        let (target, rest) =
-            directive.split_at(directive.find(['=', '[']).unwrap_or(directive.len()));
-        match RELEASED_TARGETS.iter().find(|(released, _)| target.starts_with(released)) {
-            Some((_, current)) => {
-                current.iter().map(|target| format!("{target}{rest}")).collect::<Vec<_>>().join(",")
+    let mut directives = Vec::new();
+    for directive in filter.split(',') {
+        let matches = RELEASED_TARGETS
+            .iter()
+            .filter_map(|(released, current)| Some((directive.strip_prefix(released)?, current)));
+        // The most specific target leaves the shortest remainder.
+        match matches.min_by_key(|(rest, _)| rest.len()) {
+            Some((rest, current)) => {
+                directives.extend(current.iter().map(|target| format!("{target}{rest}")));
             }
-            None => directive.to_owned(),
+            None => directives.push(directive.to_owned()),
         }
-    });
-    directives.collect::<Vec<_>>().join(",")
+    }
+    directives.join(",")
 }
 
 #[cfg(test)]
@@ -71,7 +83,8 @@ mod tests {
             ("kvd=debug,info", "kvd=debug,info"),
             ("kvd::api=trace,h2=off", "kvd::api=trace,h2=off"),
             ("warn,kvd::storage=debug", "warn,kvd_storage=debug"),
-            ("kvd::cluster::heal::hints", "kvd_maintenance::repair"),
+            ("kvd::cluster::heal::hints=off", "kvd_maintenance::repair::hints=off"),
+            ("kvd::cluster::heal::repair", "kvd_maintenance::repair::scheduler"),
             ("kvd::cluster=off", "kvd_cluster=off,kvd_coordinator=off,kvd_maintenance=off"),
         ] {
             assert_eq!(with_current_targets(released), current);

@@ -5,6 +5,9 @@ use proto::v1::{Event, Level};
 use std::collections::VecDeque;
 use std::sync::Mutex;
 
+/// Events concern every subsystem, so a filter for this crate must not hide them.
+const LOG_TARGET: &str = "kvd::telemetry";
+
 /// The maximum number of events that a node keeps. The oldest event is dropped first.
 const EVENTS_MAX: usize = 1024;
 
@@ -18,8 +21,8 @@ impl Events {
     /// Remembers, and logs, one more.
     pub fn add(&self, level: Level, text: String) {
         match level {
-            Level::Critical | Level::Degraded => tracing::warn!("{text}"),
-            Level::Ok | Level::Unspecified => tracing::info!("{text}"),
+            Level::Critical | Level::Degraded => tracing::warn!(target: LOG_TARGET, "{text}"),
+            Level::Ok | Level::Unspecified => tracing::info!(target: LOG_TARGET, "{text}"),
         }
         let mut kept = self.kept.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         let seq = kept.back().map_or(1, |last| last.seq + 1);

@@ -15,8 +15,8 @@ pub enum Policy {
     /// A write to a linearizable keyspace. After a failed attempt the forwarding node proposes the
     /// write itself, and the register detects the duplicate.
     Linearizable,
-    /// A put in a batch. After a failed attempt it is retried as a single put, which can do more:
-    /// read the key first, or use fallbacks.
+    /// A put in a batch. After a failed attempt it is retried as a single put, which can read the
+    /// key first or use fallbacks.
     Batched,
 }
 
