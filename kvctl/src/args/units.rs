@@ -5,7 +5,7 @@ use std::time::Duration;
 
 /// Parses a duration from 1 ms to 49 days. Requests carry timeouts as 32-bit milliseconds.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
-    let ms = duration::parse_ms(text).ok_or("expected a duration such as 500ms, 10s or 1h30m")?;
+    let ms = duration::parse_ms(text).ok_or("must be a duration such as 500ms, 10s or 1h30m")?;
     if !(1..=u64::from(u32::MAX)).contains(&ms) {
         return Err("must be between 1ms and 49 days".to_owned());
     }
