@@ -1,4 +1,5 @@
-//! Compiles the contract without protoc: protox parses, tonic-prost-build generates.
+//! Compiles the `.proto` files without protoc: protox parses them and tonic-prost-build generates
+//! the code.
 
 use prost::Message;
 use std::{env, error::Error, fs, path::Path, path::PathBuf, process::Command};
@@ -16,9 +17,11 @@ fn main() -> Result<(), Box<dyn Error>> {
         .file_descriptor_set();
     let out = PathBuf::from(env::var("OUT_DIR")?).join("kvd_descriptor.bin");
     fs::write(out, descriptors.encode_to_vec())?; // served by gRPC reflection
-    // `bytes` fields become `Bytes`: a value is not copied between socket and storage.
+    // Generate `bytes` fields as `Bytes`, so that values are not copied between the socket and
+    // storage.
     let mut code = tonic_prost_build::configure().bytes(".");
-    // Calls and answers between nodes are as large as the largest of them, and are moved a dozen times.
+    // Box the large variants. `Call` and `Answer` are as large as their largest variant, and each
+    // message is moved about a dozen times.
     for (message, large) in
         [("Call", &["beat", "coordinate"][..]), ("Answer", &["refused", "coordinate", "stats"][..])]
     {
@@ -26,13 +29,13 @@ fn main() -> Result<(), Box<dyn Error>> {
             code = code.boxed(format!(".kvd.v1.{message}.body.{field}"));
         }
     }
-    code = code.boxed(".kvd.v1.Call.trace"); // few have one
+    code = code.boxed(".kvd.v1.Call.trace"); // few calls carry a trace
     code.compile_fds(descriptors)?;
     Ok(())
 }
 
-/// The commit for `--version`. Only release builds ask git: tracking `HEAD` rebuilds the whole workspace
-/// after every commit.
+/// Returns the commit for `--version`. Only release builds query git, because tracking `HEAD`
+/// rebuilds the whole workspace after every commit.
 fn commit() -> Option<String> {
     println!("cargo:rerun-if-env-changed=KVD_COMMIT");
     if let Some(commit) = env::var("KVD_COMMIT").ok().filter(|commit| !commit.is_empty()) {

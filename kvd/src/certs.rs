@@ -1,5 +1,6 @@
-//! `kvd certs dev`: a CA and what it signs, for trying TLS. The CA's key stays beside its certificate,
-//! so that it can sign more; whoever reads that file can make himself a node.
+//! `kvd certs dev`: generates a CA and certificates for trying out TLS. The CA key is stored next
+//! to the CA certificate so that more certificates can be issued later. Anyone who can read that
+//! key can impersonate a node.
 
 use crate::config::CertsFlags;
 use anyhow::{Context, bail};
@@ -15,29 +16,30 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-/// Clocks differ: what is made here is good on a machine that is a little behind.
+/// How far certificates are backdated, so that they are valid on machines whose clocks are slightly
+/// behind.
 const BEFORE: Duration = Duration::from_secs(3600);
 
 const DAY: Duration = Duration::from_secs(86_400);
 const CA_DAYS: u32 = 3650;
 
-/// The files of one certificate.
+/// The paths of a certificate and its private key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Made {
-    /// The certificate.
+    /// Path of the certificate.
     pub cert: PathBuf,
-    /// Its key.
+    /// Path of the private key.
     pub key: PathBuf,
 }
 
 impl Made {
-    /// Those of `name` in `dir`, whether they are there or not.
+    /// Returns the paths for `name` in `dir`. The files need not exist.
     pub fn of(dir: &Path, name: &str) -> Self {
         Self { cert: dir.join(format!("{name}.pem")), key: dir.join(format!("{name}-key.pem")) }
     }
 }
 
-/// Makes what the flags ask for, and says what was made.
+/// Generates the requested certificates and prints how to use them.
 pub fn run(flags: &CertsFlags) -> anyhow::Result<()> {
     let or = |given: &[String], usual: &[&str]| match given {
         [] => usual.iter().map(|name| (*name).to_owned()).collect(),
@@ -53,7 +55,7 @@ pub fn run(flags: &CertsFlags) -> anyhow::Result<()> {
     };
     let (ca, ca_key) = files("ca");
     let mut made =
-        format!("CA        {ca}  (its key, {ca_key}, makes nodes: keep it to yourself)\n");
+        format!("CA        {ca}  (keep {ca_key} secret: it can issue node certificates)\n");
     for (cert, key) in nodes.iter().map(|name| files(name)) {
         made += &format!("node      kvd --tls-ca {ca} --tls-cert {cert} --tls-key {key}\n");
     }
@@ -61,12 +63,13 @@ pub fn run(flags: &CertsFlags) -> anyhow::Result<()> {
         made +=
             &format!("client    kvctl --tls-ca {ca} --tls-cert {cert} --tls-key {key} status\n");
     }
-    // They are made, whoever hears of it.
+    // The certificates have been written, so a failure to print is not an error.
     let _ = std::io::stdout().write_all(made.as_bytes());
     Ok(())
 }
 
-/// Makes certificates of nodes and clients in `dir`, and the CA that signs them, unless one is there.
+/// Generates node and client certificates in `dir`. Also generates the CA that signs them, unless
+/// it already exists.
 pub fn make(
     dir: &Path,
     nodes: &[String],
@@ -77,13 +80,14 @@ pub fn make(
     for name in nodes.iter().chain(clients) {
         let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
         if name.is_empty() || name.starts_with('.') || !name.chars().all(plain) {
-            bail!("{name:?} cannot be a file's name: take letters, digits, - _ and .");
+            bail!("invalid certificate name {name:?}: use only letters, digits, '-', '_' and '.', \
+                 and do not start with '.'");
         }
         if name == "ca" || nodes.iter().chain(clients).filter(|other| *other == name).count() > 1 {
-            bail!("{name:?} would be the name of two certificates");
+            bail!("duplicate certificate name {name:?}: names must be unique, and ca is reserved");
         }
     }
-    fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
+    fs::create_dir_all(dir).with_context(|| format!("cannot create directory {}", dir.display()))?;
     let issuer = ca(dir)?;
     for name in nodes {
         let usual = [NODE_NAME, name, "localhost", "127.0.0.1", "::1"];
@@ -97,7 +101,7 @@ pub fn make(
     Ok(())
 }
 
-/// The CA in a directory; made if there is none.
+/// Loads the CA from `dir`, or generates one if none exists.
 fn ca(dir: &Path) -> anyhow::Result<Issuer<'static, KeyPair>> {
     let Made { cert, key } = Made::of(dir, "ca");
     if cert.exists() {
@@ -105,14 +109,14 @@ fn ca(dir: &Path) -> anyhow::Result<Issuer<'static, KeyPair>> {
             fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
         };
         let pair = KeyPair::from_pem(&of(&key)?)
-            .with_context(|| format!("{} is no private key", key.display()))?;
+            .with_context(|| format!("{} is not a valid private key", key.display()))?;
         return Issuer::from_ca_cert_pem(&of(&cert)?, pair)
-            .with_context(|| format!("{} is no CA", cert.display()));
+            .with_context(|| format!("{} is not a valid CA certificate", cert.display()));
     }
     let mut params = params(Vec::new(), CA_DAYS)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    // Told apart by people who have made several.
+    // The random suffix helps users distinguish between several development CAs.
     let name = format!("kvd development CA {:08x}", clock::random_u64() as u32);
     params.distinguished_name.push(DnType::CommonName, name);
     let pair = KeyPair::generate()?;
@@ -133,7 +137,7 @@ fn sign(
     let mut params = params(names, days)?;
     params.distinguished_name.push(DnType::CommonName, name);
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-    // A node is a client of the others.
+    // Nodes also need client authentication, because they connect to each other.
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
     if is_node {
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
@@ -154,7 +158,8 @@ fn params(names: Vec<String>, days: u32) -> anyhow::Result<CertificateParams> {
     Ok(params)
 }
 
-/// A file that is there keeps its owner and mode: whoever runs the node may read it.
+/// Writes a file. An existing file keeps its owner and mode, so that the account running the node
+/// can still read it.
 fn write(path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
     proto::file::write(path, text.as_bytes(), mode)
         .with_context(|| format!("cannot write {}", path.display()))

@@ -6,7 +6,8 @@ use kvd_runtime::threads::workers;
 use kvd_runtime::{logging, preemption, stderr};
 use std::process::ExitCode;
 
-/// Returns 0 after a clean stop, 2 for invalid flags or configuration, and 1 for any other failure.
+/// Runs the selected command. Returns exit code 0 after a clean stop, 2 for invalid flags or
+/// configuration, and 1 for any other failure.
 pub fn run() -> ExitCode {
     let cli = Cli::read();
     let _end = stderr::begin();
@@ -36,7 +37,8 @@ fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<
     threads.on_thread_unpark(preemption::follow);
     let runtime = threads.enable_all().worker_threads(workers()).build()?;
     let outcome = runtime.block_on(work);
-    // Not waited for: a thread that reads standard input never ends.
+    // Do not wait for the runtime's threads, because one that is reading standard input never
+    // exits.
     runtime.shutdown_background();
     outcome
 }

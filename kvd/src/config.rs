@@ -1,6 +1,6 @@
-//! From flags, environment and file to one valid configuration.
+//! Resolves flags, environment variables and the configuration file into a validated configuration.
 //!
-//! Built-in defaults < file (TOML) < environment (`KVD_…`) < flags.
+//! In increasing order of precedence: built-in defaults, file (TOML), environment (`KVD_…`), flags.
 
 mod memory;
 pub mod shown;
@@ -24,94 +24,97 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
-/// How often copies are compared, unless configured: so old may the last match of two nodes be.
+/// Default interval between anti-entropy rounds with each peer.
 const REPAIR_EVERY: Option<Duration> = Some(Duration::from_secs(600));
 
-/// How long a connection lasts, unless configured.
+/// Default maximum lifetime of a connection.
 const CONNECTION_AGE: Option<Duration> = Some(Duration::from_secs(3600));
 
-/// See `--connects-per-second-max`.
+/// Default for `--connects-per-second-max`.
 const CONNECTS_PER_SECOND: NonZeroU32 = NonZeroU32::new(256).unwrap();
 
-/// Runs one node of a kvd cluster.
+/// Run one node of a kvd cluster.
 ///
-/// A new node is blank and waits to be given a cluster: see `kvctl help cluster init`.
-/// For a whole cluster on this machine: kvd dev --nodes 3
+/// A new node is blank and waits to be added to a cluster; see `kvctl help cluster init`. To run a
+/// whole cluster on this machine: kvd dev --nodes 3
 #[derive(Debug, Parser)]
 #[command(name = "kvd", version = proto::build::description(), args_conflicts_with_subcommands = true)]
 pub struct Cli {
-    /// What to do other than run one node.
+    /// The subcommand to run instead of a node.
     #[command(subcommand)]
     pub command: Option<Command>,
-    /// How to run one node.
+    /// The flags for running a node.
     #[command(flatten)]
     pub flags: Flags,
 }
 
 impl Cli {
-    /// What the command line and the environment say, or the end of the process.
+    /// Parses the command line and environment. Exits the process if they are invalid.
     pub fn read() -> Self {
         proto::env::parse()
     }
 }
 
-/// What kvd does other than run one node.
+/// The subcommands of kvd.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Runs a real local cluster: separate processes, stopped all together by Ctrl-C.
+    /// Run a local cluster with one process per node; Ctrl-C stops all nodes.
     ///
-    /// Started again on the same directory, the data is still there.
+    /// The data persists if the cluster is restarted with the same directory.
     Dev(DevFlags),
-    /// Makes certificates.
+    /// Generate TLS certificates.
     Certs {
-        /// Which.
+        /// The certificate subcommand to run.
         #[command(subcommand)]
         what: CertsCommand,
     },
-    /// Looks at a configuration without starting a node.
+    /// Validate or print a configuration without starting a node.
     Config {
-        /// How.
+        /// The configuration subcommand to run.
         #[command(subcommand)]
         what: ConfigCommand,
     },
 }
 
-/// How a configuration is looked at: that of a node started with the same flags and environment.
+/// Subcommands that inspect the configuration that a node would use with the same flags and
+/// environment.
 #[derive(Debug, Subcommand)]
 pub enum ConfigCommand {
-    /// Ends as kvd would if it cannot start with it: exit 2, or 1 where a file that it names is no good.
+    /// Check that a node can start with this configuration. Exits with 2 if a setting is invalid,
+    /// or 1 if a referenced file is unusable.
     Check(Box<Flags>),
-    /// Prints it as a configuration file, and where each setting comes from.
+    /// Print the effective configuration as TOML, with the source of each setting.
     Show(Box<Flags>),
 }
 
-/// Certificates kvd makes.
+/// Subcommands that generate certificates.
 #[derive(Debug, Subcommand)]
 pub enum CertsCommand {
-    /// Makes a CA, and certificates of nodes and clients that it signs, to try TLS with. Run again, it
-    /// makes more under the same CA; certificates of the same names are replaced.
+    /// Generate a development CA and node and client certificates for trying out TLS. Later runs
+    /// reuse the CA and replace certificates that have the same names.
     ///
-    /// For real use have your own CA sign: a node's certificate needs node.kvd.internal among its names,
-    /// and what clients call its host.
+    /// In production, use your own CA. A node certificate must include node.kvd.internal among its
+    /// subject alternative names, as well as the host names that clients connect to.
     Dev(CertsFlags),
 }
 
 /// Flags of `kvd certs dev`.
 #[derive(Clone, Debug, Args)]
 pub struct CertsFlags {
-    /// Where they are put: ca.pem, NAME.pem and NAME-key.pem.
+    /// Output directory for ca.pem, NAME.pem and NAME-key.pem.
     #[arg(long, value_name = "DIR")]
     pub out: PathBuf,
-    /// A node. Default: n1, n2, n3.
+    /// Name of a node to generate a certificate for (repeatable). Default: n1, n2, n3.
     #[arg(long = "node", value_name = "NAME")]
     pub nodes: Vec<String>,
-    /// A name or address by which clients reach the nodes, beside localhost.
+    /// Host name or IP address that clients use to reach the nodes, in addition to localhost
+    /// (repeatable).
     #[arg(long = "host", value_name = "HOST")]
     pub hosts: Vec<String>,
-    /// A client. Default: admin.
+    /// Name of a client to generate a certificate for (repeatable). Default: admin.
     #[arg(long = "client", value_name = "NAME")]
     pub clients: Vec<String>,
-    /// How long they are good for.
+    /// Validity period of the certificates, in days.
     #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(u32).range(1..=3650))]
     pub days: u32,
 }
@@ -119,100 +122,104 @@ pub struct CertsFlags {
 /// Flags of `kvd dev`.
 #[derive(Clone, Debug, Args)]
 pub struct DevFlags {
-    /// How many nodes.
+    /// Number of nodes to run.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=64))]
     pub nodes: u16,
-    /// Where their data directories are.
+    /// Directory that holds the nodes' data directories.
     #[arg(long, default_value = ".kvd-dev")]
     pub dir: PathBuf,
-    /// Port of the first; the others follow. Default: 7400, or what the directory was made with.
+    /// Port of the first node; the other nodes use consecutive ports. Default: 7400, or the port
+    /// that the cluster was created with.
     #[arg(long)]
     pub base_port: Option<u16>,
-    /// Spread the nodes over so many zones.
+    /// Number of zones to spread the nodes across.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=64))]
     pub zones: u16,
-    /// Secure it: certificates are made in DIR/certs.
+    /// Enable TLS, with certificates generated in DIR/certs.
     #[arg(long)]
     pub tls: bool,
 }
 
-/// Flags of a node, each with its environment variable.
+/// Flags for running a node. Each flag also has an environment variable.
 #[derive(Clone, Debug, Default, Args)]
 pub struct Flags {
-    /// Configuration file (TOML); its keys are these flags with underscores.
+    /// Configuration file (TOML). Its keys are the flag names with underscores instead of hyphens.
     #[arg(long, env = "KVD_CONFIG", value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Where to listen. Default: 127.0.0.1:7400.
+    /// Address to listen on. Default: 127.0.0.1:7400.
     #[arg(long, env = "KVD_LISTEN", value_name = "IP:PORT")]
     pub listen: Option<Listen>,
-    /// Where the other nodes reach this one, if not at the listen address.
+    /// Address that other nodes use to reach this node, if it differs from the listen address.
     #[arg(long, env = "KVD_ADVERTISE", value_name = "HOST:PORT")]
     pub advertise: Option<Advertise>,
-    /// Serve metrics, /healthz and /readyz here too, without TLS, to whoever can reach it.
+    /// Additional address that serves /metrics, /healthz and /readyz without TLS or access control.
     #[arg(long, env = "KVD_METRICS_LISTEN", value_name = "IP:PORT")]
     pub metrics_listen: Option<Listen>,
-    /// The node's data. Made if it is not there. Default: kvd-data.
+    /// Data directory, created if it does not exist. Default: kvd-data.
     #[arg(long, env = "KVD_DATA_DIR", value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
-    /// Memory for database pages, MiB. Default: 256.
+    /// Size of the database page cache, in MiB. Default: 256.
     #[arg(long, env = "KVD_CACHE_MIB", value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..=1_048_576))]
     pub cache_mib: Option<u32>,
-    /// Memory for recent writes, MiB: they are brought into the database so many at a time.
-    /// Up to four times as much may be in use. Default: 32.
+    /// Size at which the memtable is flushed to the database, in MiB. Memtables can use up to four
+    /// times this amount in total. Default: 32.
     #[arg(long, env = "KVD_WRITE_BUFFER_MIB", value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..=65_536))]
     pub write_buffer_mib: Option<u32>,
-    /// Room on the disk for hints, the writes kept for another node while it is away, MiB for each
-    /// node. Default: 1024.
+    /// Maximum disk space for hints (writes held for an unavailable node), in MiB per target node.
+    /// Default: 1024.
     #[arg(long, env = "KVD_HINT_MIB", value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..=16_777_216))]
     pub hint_mib: Option<u32>,
-    /// Say that the disk fills up from so many percent on. Default: 85.
+    /// Disk usage percentage at which the node warns that its disk is filling up. Default: 85.
     #[arg(long, env = "KVD_DISK_WARN_PERCENT", value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(1..=100))]
     pub disk_warn_percent: Option<u8>,
-    /// Refuse client puts from so many percent on; 101: only when the room kept in reserve had to
-    /// be used. Default: 95.
+    /// Disk usage percentage at which the node rejects client puts; 101 rejects them only after the
+    /// reserved space has been used. Default: 95.
     #[arg(long, env = "KVD_DISK_FULL_PERCENT", value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(1..=101))]
     pub disk_full_percent: Option<u8>,
-    /// How often every record is proven by itself: 12h, 7d, or off. Default: 7d.
+    /// Interval between automatic scrubs, which verify every stored record, such as 12h, 7d or off.
+    /// Default: 7d.
     #[arg(long, env = "KVD_SCRUB_EVERY", value_name = "TIME")]
     pub scrub_every: Option<Cycle>,
-    /// Prove so many MiB of records a second, at most. Default: 64.
+    /// Maximum scrub rate, in MiB per second. Default: 64.
     #[arg(long, env = "KVD_SCRUB_MIB_PER_SECOND", value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..=65_536))]
     pub scrub_mib_per_second: Option<u32>,
-    /// Fetch so many MiB a second, at most, of copies that move to this node, and less while requests
-    /// are slow. `kvctl ops throttle` overrides it everywhere. Default: 64.
+    /// Maximum rate at which this node fetches data during rebalancing, in MiB per second. The node
+    /// lowers the rate while client requests are slow. `kvctl ops throttle` overrides it on all
+    /// nodes. Default: 64.
     #[arg(long, env = "KVD_TRANSFER_MIB_PER_SECOND", value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..=65_536))]
     pub transfer_mib_per_second: Option<u32>,
-    /// How often copies are compared with each other node's and made equal by themselves: 30s, 10m,
-    /// or off. Default: 10m.
+    /// Interval between automatic anti-entropy repairs with each peer, such as 30s, 10m or off.
+    /// Default: 10m.
     #[arg(long, env = "KVD_REPAIR_EVERY", value_name = "TIME")]
     pub repair_every: Option<Cycle>,
-    /// How long every home must have held a tombstone, and nobody kept a hint for its key, before it
-    /// is taken away: 10m, 1d, or off. Less than 2m is for tests: a request under way could bring
-    /// back what was deleted. Default: 10m.
+    /// Tombstone grace period, such as 10m, 1d or off. A tombstone is removed after every primary
+    /// replica has held it for this long with no hints pending for its key. Use less than 2m only
+    /// in tests, because an in-flight request could resurrect deleted data. Default: 10m.
     #[arg(long, env = "KVD_GC_AFTER", value_name = "TIME")]
     pub gc_after: Option<Cycle>,
     /// Highest protocol level to announce, 2 or more. The cluster cannot activate a higher level while
     /// this is set, which keeps a rollback possible. No limit by default.
     #[arg(long, env = "KVD_PROTOCOL_LEVEL_MAX", value_name = "LEVEL")]
     pub protocol_level_max: Option<u32>,
-    /// This node's certificate (PEM), with those between it and the CA. Turns TLS on, for clients and
-    /// between nodes; among its names must be node.kvd.internal. `kvd certs dev` makes some to try.
+    /// Certificate of this node (PEM), including any intermediates. Enables TLS for clients and
+    /// between nodes. It must include the name node.kvd.internal. `kvd certs dev` generates
+    /// certificates for testing.
     #[arg(long, env = "KVD_TLS_CERT", value_name = "FILE")]
     pub tls_cert: Option<PathBuf>,
-    /// Its key (PEM).
+    /// Private key for --tls-cert (PEM).
     #[arg(long, env = "KVD_TLS_KEY", value_name = "FILE")]
     pub tls_key: Option<PathBuf>,
-    /// Who signed the certificates of the nodes (PEM; several while one replaces another).
+    /// CA bundle for verifying node certificates (PEM). Include both CAs during a rotation.
     #[arg(long, env = "KVD_TLS_CA", value_name = "FILE")]
     pub tls_ca: Option<PathBuf>,
-    /// Who signed the certificates of clients, beside those who sign for nodes.
+    /// CA bundle for verifying client certificates (PEM), trusted in addition to --tls-ca.
     #[arg(long, env = "KVD_TLS_CLIENT_CA", value_name = "FILE")]
     pub tls_client_ca: Option<PathBuf>,
-    /// Which client may do what (TOML: certificate name, keyspace, read, write or admin). Without it
-    /// everybody who can connect may do everything.
+    /// Access control file (TOML) that grants read, write or admin rights by certificate name and
+    /// keyspace. Without it, every client that can connect has full access.
     #[arg(long, env = "KVD_ACCESS", value_name = "FILE")]
     pub access: Option<PathBuf>,
-    /// Listen on an address that others can reach although nothing is secured.
+    /// Allow listening on a non-loopback address without TLS.
     #[arg(long, env = "KVD_INSECURE", num_args = 0..=1, default_missing_value = "true")]
     pub insecure: Option<bool>,
     /// Origins whose web pages may send requests, separated by commas, such as `https://app.example.net`.
@@ -223,39 +230,41 @@ pub struct Flags {
     /// by commas; * turns off this protection against DNS rebinding.
     #[arg(long, env = "KVD_ALLOWED_HOSTS", value_name = "HOSTS")]
     pub allowed_hosts: Option<AllowedHosts>,
-    /// How long a connection lasts, whoever has it: then another is made, with the certificates of that
-    /// day. Default: 1h.
+    /// Maximum lifetime of client and peer connections. Connections are then re-established with
+    /// the current certificates. Default: 1h.
     #[arg(long, env = "KVD_CONNECTION_AGE", value_name = "TIME")]
     pub connection_age: Option<Cycle>,
-    /// Connections that clients may have, all together. Default: 4096.
+    /// Maximum total number of client connections. Default: 4096.
     #[arg(long, env = "KVD_CONNECTIONS_MAX", value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub connections_max: Option<u32>,
-    /// The same of one address. Default: 1024.
+    /// Maximum number of client connections from one IP address. Default: 1024.
     #[arg(long, env = "KVD_CONNECTIONS_PER_ADDRESS_MAX", value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub connections_per_address_max: Option<u32>,
-    /// Connections that one address may make in a second, once it has made as many as it may have; others
-    /// wait. Default: 256.
+    /// Maximum new connections per second from one IP address, after an initial burst of
+    /// --connections-per-address-max. Excess connections wait. Default: 256.
     #[arg(long, env = "KVD_CONNECTS_PER_SECOND_MAX", value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub connects_per_second_max: Option<u32>,
-    /// Memory for what clients send and are sent, MiB; a request beyond it is refused. Default: 256.
+    /// Memory budget for client requests and responses, in MiB. Requests that would exceed it are
+    /// rejected. Default: 256.
     #[arg(long, env = "KVD_CLIENT_MIB", value_name = "MIB", value_parser = clap::value_parser!(u32).range(64..=1_048_576))]
     pub client_mib: Option<u32>,
-    /// What to log: error, warn, info, debug, or a filter such as kvd=debug. Default: info.
+    /// Log level (error, warn, info or debug), or a filter such as kvd=debug. Default: info.
     #[arg(long, env = "KVD_LOG", value_name = "FILTER")]
     pub log: Option<String>,
-    /// How log lines look.
+    /// Log output format.
     #[arg(long, env = "KVD_LOG_FORMAT", value_name = "FORMAT")]
     pub log_format: Option<LogFormat>,
-    /// Log requests of clients that take longer, milliseconds, and where the time went; 0: none. Default: 500.
+    /// Log client requests that take longer than this many milliseconds, with a timing breakdown; 0
+    /// disables this. Default: 500.
     #[arg(long, env = "KVD_LOG_SLOW_MS", value_name = "MS", value_parser = clap::value_parser!(u32).range(0..=60_000))]
     pub log_slow_ms: Option<u32>,
-    /// Stop, as on SIGTERM, when standard input ends: ties the node to the process that holds
-    /// the other end.
+    /// Shut down gracefully, as on SIGTERM, when standard input is closed. This ties the node's
+    /// lifetime to the process that holds the other end.
     #[arg(long, hide = true)]
     pub stop_with_stdin: bool,
 }
 
-/// The same keys, as a file has them.
+/// The contents of a configuration file. The keys match the fields of [`Flags`].
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct File {
@@ -304,73 +313,76 @@ struct File {
     log_slow_ms: Option<u32>,
 }
 
-/// One valid configuration.
+/// A validated node configuration.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Config {
-    /// Where to listen.
+    /// The address to listen on.
     pub listen: SocketAddr,
-    /// Where the others reach this node; `None`: where it listens.
+    /// The address that other nodes use to reach this node, or `None` to use the listen address.
     pub advertise: Option<String>,
-    /// Where metrics are served to whoever can reach it; `None`: nowhere but at `listen`.
+    /// An additional address that serves metrics without TLS or access control, if any.
     pub metrics_listen: Option<SocketAddr>,
-    /// The node's data.
+    /// The data directory.
     pub data_dir: PathBuf,
-    /// Memory for database pages, bytes.
+    /// Size of the database page cache, in bytes.
     pub cache_bytes: usize,
-    /// Memory for recent writes, bytes.
+    /// Size at which the memtable is flushed, in bytes.
     pub write_buffer_bytes: usize,
-    /// Room on the disk for hints, bytes for each node.
+    /// Maximum disk space for hints, in bytes per target node.
     pub hint_bytes_max: u64,
-    /// When the disk counts as filling up, and as full.
+    /// The disk usage thresholds for warning and for rejecting puts.
     pub watermarks: Watermarks,
-    /// How often every record is proven, and how fast.
+    /// The scrub interval and rate limit.
     pub scrub: Pace,
-    /// What it fetches of copies that move to it, bytes a second at most.
+    /// Maximum rate at which this node fetches data during rebalancing, in bytes per second.
     pub transfer_bytes_per_second: u64,
-    /// How often copies are compared with each other node's; `None`: never.
+    /// Interval between anti-entropy rounds with each peer, or `None` to disable them.
     pub repair_every: Option<Duration>,
-    /// How long every home must have held a tombstone before it is taken away; `None`: never.
+    /// How long every primary replica must hold a tombstone before it is removed, or `None` to keep
+    /// tombstones forever.
     pub gc_after: Option<Duration>,
     /// The protocol level to announce.
     pub protocol_level: Level,
-    /// The files that secure it; none: nothing does.
+    /// The TLS certificate and key files, or `None` if TLS is disabled.
     pub tls: Option<TlsFiles>,
-    /// Which client may do what; none: everybody everything.
+    /// The access control file, or `None` if every client has full access.
     pub access: Option<PathBuf>,
     /// Origins whose web pages may send cross-origin requests.
     pub allowed_origins: AllowedOrigins,
     /// Public host names that browsers may use over plain HTTP.
     pub allowed_hosts: AllowedHosts,
-    /// Who may come in.
+    /// Limits on inbound connections.
     pub limits: Limits,
-    /// Memory for what clients send and are sent, bytes.
+    /// Memory budget for client requests and responses, in bytes.
     pub client_bytes: usize,
-    /// What to log.
+    /// The log level or filter.
     pub log: String,
-    /// How.
+    /// The log output format.
     pub log_format: LogFormat,
-    /// Requests of clients that take longer are logged, milliseconds; 0: none.
+    /// Latency above which client requests are logged, in milliseconds. 0 disables the slow request
+    /// log.
     pub log_slow_ms: u32,
-    /// Stop when standard input ends.
+    /// Whether to shut down when standard input is closed.
     pub stop_with_stdin: bool,
 }
 
-/// Why there is no valid configuration.
+/// An error in the configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// The file cannot be read.
-    #[error("configuration file {0} cannot be read: {1}")]
+    /// The configuration file cannot be read.
+    #[error("cannot read configuration file {0}: {1}")]
     Read(PathBuf, std::io::Error),
-    /// A line of it is wrong. The text shows the line.
+    /// The configuration file is invalid. The message quotes the offending line.
     #[error("configuration file {0} is not valid\n{1}")]
     Parse(PathBuf, String),
-    /// Two settings do not go together.
+    /// A setting or a combination of settings is not allowed.
     #[error("{0}")]
     Combination(&'static str),
 }
 
 impl Config {
-    /// Puts flags (and environment) over the file over the defaults.
+    /// Builds the configuration. Flags and environment variables override the file, which overrides
+    /// the defaults.
     pub fn resolve(flags: Flags) -> Result<Self, ConfigError> {
         let file = flags.config.as_deref().map(read_file).transpose()?.unwrap_or_default();
         let file = file.within(platform::memory_limit_bytes());
@@ -378,7 +390,8 @@ impl Config {
         let advertise = flags.advertise.or(file.advertise).map(|advertise| advertise.0);
         if advertise.is_none() && listen.ip().is_unspecified() {
             return Err(ConfigError::Combination(
-                "a node that listens on every address must be told which one the others reach it at: --advertise HOST:PORT",
+                "listening on a wildcard address requires --advertise HOST:PORT, the address \
+                 that other nodes use to reach this node",
             ));
         }
         let tls = tls_files(
@@ -390,19 +403,23 @@ impl Config {
         let access = flags.access.or(file.access);
         if access.is_some() && tls.is_none() {
             return Err(ConfigError::Combination(
-                "clients are known by their certificates: --access needs --tls-cert, --tls-key and --tls-ca",
+                "--access needs --tls-cert, --tls-key and --tls-ca, because clients are \
+                 identified by their certificates",
             ));
         }
         let insecure = flags.insecure.or(file.insecure).unwrap_or_default();
         if tls.is_none() && !insecure && !listen.ip().is_loopback() {
             return Err(ConfigError::Combination(
-                "others can reach this address, and nothing is secured: give --tls-cert, --tls-key and --tls-ca, or say --insecure; to try it: kvd certs dev --out certs",
+                "refusing to listen on a non-loopback address without TLS: set --tls-cert, \
+                 --tls-key and --tls-ca, or pass --insecure; to generate test certificates, run: \
+                 kvd certs dev --out certs",
             ));
         }
         let age = flags.connection_age.or(file.connection_age).map_or(CONNECTION_AGE, |it| it.0);
         let Some(age) = age else {
             return Err(ConfigError::Combination(
-                "connection_age cannot be off: with old connections old certificates would go on",
+                "connection_age cannot be off, because existing connections would keep using old \
+                 certificates indefinitely",
             ));
         };
         let level_max = flags.protocol_level_max.or(file.protocol_level_max);
@@ -462,7 +479,8 @@ impl Config {
             repair_every: flags.repair_every.or(file.repair_every).map_or(REPAIR_EVERY, |it| it.0),
             gc_after: flags.gc_after.or(file.gc_after).map_or(Some(gc::AFTER), |it| it.0),
             protocol_level,
-            // An empty filter would silence it too; to silence the log, say `off`.
+            // An empty filter would disable logging, so treat it as unset. Use `off` to disable
+            // logging.
             log: flags.log.or(file.log).filter(|log| !log.is_empty()).unwrap_or("info".into()),
             log_format: flags.log_format.or(file.log_format).unwrap_or_default(),
             log_slow_ms: flags.log_slow_ms.or(file.log_slow_ms).unwrap_or(500),
@@ -471,7 +489,7 @@ impl Config {
     }
 }
 
-/// All three, or none.
+/// Validates that the certificate, key and CA are either all set or all unset.
 fn tls_files(
     cert: Option<PathBuf>,
     key: Option<PathBuf>,
@@ -482,7 +500,8 @@ fn tls_files(
         (Some(cert), Some(key), Some(ca)) => Ok(Some(TlsFiles { cert, key, ca, client_ca })),
         (None, None, None) if client_ca.is_none() => Ok(None),
         _ => Err(ConfigError::Combination(
-            "TLS needs all of --tls-cert, --tls-key and --tls-ca: a node shows its certificate, and asks for those of the others",
+            "TLS needs all of --tls-cert, --tls-key and --tls-ca, because a node both presents \
+             its own certificate and verifies those of its peers",
         )),
     }
 }
@@ -538,7 +557,7 @@ fn connects_per_second_max<'de, D: Deserializer<'de>>(from: D) -> Result<Option<
 fn client_mib<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u32>, D::Error> {
     match whole(from, "client_mib", 1_048_576)? {
         Some(mib @ ..64) => {
-            Err(de::Error::custom(format!("client_mib is 64 to 1048576, not {mib}")))
+            Err(de::Error::custom(format!("client_mib must be between 64 and 1048576, got {mib}")))
         }
         mib => Ok(mib),
     }
@@ -547,7 +566,7 @@ fn client_mib<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u32>, D::Erro
 fn log_slow_ms<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u32>, D::Error> {
     match u32::deserialize(from)? {
         ms @ ..=60_000 => Ok(Some(ms)),
-        ms => Err(de::Error::custom(format!("log_slow_ms is 0 to 60000, not {ms}"))),
+        ms => Err(de::Error::custom(format!("log_slow_ms must be between 0 and 60000, got {ms}"))),
     }
 }
 
@@ -555,7 +574,7 @@ fn scrub_mib_per_second<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u32
     whole(from, "scrub_mib_per_second", 65_536)
 }
 
-/// A whole number from 1 to `max`.
+/// Deserializes an integer between 1 and `max`.
 fn whole<'de, D: Deserializer<'de>>(
     from: D,
     name: &str,
@@ -563,7 +582,7 @@ fn whole<'de, D: Deserializer<'de>>(
 ) -> Result<Option<u32>, D::Error> {
     match u32::deserialize(from)? {
         number if (1..=max).contains(&number) => Ok(Some(number)),
-        other => Err(de::Error::custom(format!("{name} is 1 to {max}, not {other}"))),
+        other => Err(de::Error::custom(format!("{name} must be between 1 and {max}, got {other}"))),
     }
 }
 
@@ -581,7 +600,7 @@ impl FromStr for Listen {
     }
 }
 
-/// An address others can reach.
+/// An address at which other nodes can reach this node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Advertise(String);
 
@@ -598,7 +617,7 @@ impl FromStr for Advertise {
     }
 }
 
-/// How often something is done; `None`: never.
+/// A configurable interval, or `None` if it is set to `off`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Cycle(Option<Duration>);
 
@@ -619,13 +638,15 @@ impl FromStr for Cycle {
         match proto::duration::parse(text).filter(|interval| allowed.contains(interval)) {
             Some(interval) => Ok(Self(Some(interval))),
             None => {
-                Err(format!("{text:?} is not a time from 1s to 36500d, such as 12h or 7d, or off"))
+                Err(format!("{text:?} is not a valid duration: expected 1s to 36500d, such as 12h or 7d, \
+                     or off"))
             }
         }
     }
 }
 
-/// Lets a type that parses from text be read from a file, with the same error.
+/// Implements `Deserialize` through `FromStr`, so that the file and the flags report the same
+/// errors.
 macro_rules! deserialize_from_text {
     ($($name:ident),*) => {$(
         impl<'de> Deserialize<'de> for $name {
@@ -678,9 +699,9 @@ mod tests {
         for (text, expected) in [
             ("\nlisten = \"here\"\n", &["kvd.toml", "line 2", "listen", "is not IP:PORT"][..]),
             ("listne = 1\n", &["line 1", "listne", "listen"]),
-            ("cache_mib = 0\n", &["line 1", "cache_mib is 1 to 1048576"]),
-            ("scrub_every = \"soon\"\n", &["line 1", "\"soon\" is not a time"]),
-            ("scrub_mib_per_second = 0\n", &["line 1", "scrub_mib_per_second is 1 to 65536"]),
+            ("cache_mib = 0\n", &["cache_mib must be between 1 and 1048576", "cache_mib is 1 to 1048576"]),
+            ("scrub_every = \"soon\"\n", &["line 1", "\"soon\" is not a valid duration"]),
+            ("scrub_mib_per_second = 0\n", &["line 1", "scrub_mib_per_second must be between 1 and 65536"]),
         ] {
             let (_dir, flags) = file(text);
             let error = Config::resolve(flags).unwrap_err().to_string();
@@ -731,13 +752,13 @@ mod tests {
     fn every_kvd_that_users_are_told_to_type_is_understood() {
         use clap::error::ErrorKind::MissingRequiredArgument;
         let mut said = said::everywhere("kvd");
-        // Any other word behind the name is about the program, and `-p kvd` is cargo's.
+        // Any other word after `kvd` is prose about the program, and `-p kvd` is a cargo argument.
         said.retain(|it| {
             it.words[1].starts_with('-') || ["dev", "certs", "config"].contains(&&*it.words[1])
         });
         said.retain(|it| it.before != "-p");
         said::assert_understood(&said, 5, |it| {
-            // What `format!` fills in is an address there.
+            // A `format!` placeholder after `--listen` stands for an address.
             let words = it.words.iter().enumerate().map(|(at, word)| match at.checked_sub(1) {
                 Some(before) if it.words[before] == "--listen" && word == "1" => "127.0.0.1:7400",
                 _ => word,

@@ -1,5 +1,5 @@
-//! `kvd dev`: a real local cluster for trying things out. Every node is a process of its own; they
-//! are stopped together and nothing is restarted behind anyone's back.
+//! `kvd dev`: runs a local cluster for experiments. Each node is a separate process. The nodes are
+//! stopped together and are never restarted automatically.
 
 use crate::certs;
 use crate::config::DevFlags;
@@ -24,19 +24,20 @@ use tokio::sync::mpsc;
 
 const CLUSTER_NAME: &str = "dev";
 
-/// Certificates of a secured one are good for so long.
+/// Validity period of the generated certificates, in days.
 const CERTS_DAYS: u32 = 365;
 
-/// A node must answer within so long of being started.
+/// Timeout for a node to respond after it is started.
 const START_MAX: Duration = Duration::from_secs(30);
 
-/// And end within so long of being told to.
+/// Timeout for the nodes to exit after they are asked to stop.
 const STOP_MAX: Duration = Duration::from_secs(20);
 
-/// Another node tells within so long whether one that ended was removed.
+/// Timeout for asking the other nodes whether a node that exited was removed from the cluster.
 const TELL_MAX: Duration = Duration::from_secs(1);
 
-/// What a directory was made with: the layout inside names these addresses.
+/// The settings that a dev cluster was created with. They are persisted because the stored layout
+/// contains the node addresses.
 #[derive(PartialEq, Eq, Debug, Serialize, Deserialize)]
 struct Made {
     nodes: u16,
@@ -46,13 +47,13 @@ struct Made {
     tls: bool,
 }
 
-/// Who may do everything in a secured one.
+/// Name of the admin client certificate in a TLS-enabled cluster.
 const ADMIN: &str = "admin";
 
 /// Runs the cluster until Ctrl-C.
 pub(crate) async fn run(flags: DevFlags) -> anyhow::Result<()> {
     std::fs::create_dir_all(&flags.dir)
-        .with_context(|| format!("cannot make {}", flags.dir.display()))?;
+        .with_context(|| format!("cannot create directory {}", flags.dir.display()))?;
     let made = settle(&flags)?;
     let secured = made.tls.then(|| secure(&flags.dir, &made)).transpose()?;
     let (ended, mut endings) = mpsc::channel(usize::from(made.nodes));
@@ -83,12 +84,12 @@ pub(crate) async fn run(flags: DevFlags) -> anyhow::Result<()> {
                     Some((name, how)) = endings.recv() => {
                         left -= 1;
                         let next = match was_removed(&made, secured.as_ref(), &name).await {
-                            true => "It was removed from the cluster, and does not come back".into(),
+                            true => "It was removed from the cluster and cannot be restarted".into(),
                             false => format!("To start it again:  {}", restart_line(&flags.dir, &made, secured.as_ref(), &name)),
                         };
                         say(&format!("{name} {how}. {next}"));
                         if left == 0 {
-                            break Err(anyhow!("no node is left"));
+                            break Err(anyhow!("all nodes have exited"));
                         }
                     }
                 }
@@ -96,23 +97,24 @@ pub(crate) async fn run(flags: DevFlags) -> anyhow::Result<()> {
         }
         told_to_stop_or_failed => told_to_stop_or_failed.map(|_| ()),
     };
-    drop(stops); // the nodes see their standard input end, and drain
+    drop(stops); // closing their standard input makes the nodes drain and exit
     let all_ended = async { while endings.recv().await.is_some() {} };
     if tokio::time::timeout(STOP_MAX, all_ended).await.is_err() {
-        say("some nodes did not stop in time and are killed");
+        say("killing the nodes that did not stop in time");
     }
     outcome
 }
 
-/// What the directory was made with, or is made with now. The same directory with other flags
-/// would be another cluster, and is refused.
+/// Loads the directory's settings, or saves them if the directory is new. Flags that differ from
+/// the saved settings are rejected, because they would describe a different cluster.
 fn settle(flags: &DevFlags) -> anyhow::Result<Made> {
     let file = flags.dir.join("dev.toml");
     let Ok(text) = std::fs::read_to_string(&file) else {
         let base_port = flags.base_port.unwrap_or(proto::DEFAULT_PORT);
         if base_port.checked_add(flags.nodes).is_none() {
             bail!(
-                "{} nodes from port {base_port} on go past port 65535; choose a lower --base-port",
+                "{} nodes starting at port {base_port} would exceed port 65535; choose a lower \
+                 --base-port",
                 flags.nodes
             );
         }
@@ -121,7 +123,7 @@ fn settle(flags: &DevFlags) -> anyhow::Result<Made> {
         return Ok(made);
     };
     let made: Made =
-        toml::from_str(&text).with_context(|| format!("{} is damaged", file.display()))?;
+        toml::from_str(&text).with_context(|| format!("failed to parse {}", file.display()))?;
     let asked = Made {
         nodes: flags.nodes,
         base_port: flags.base_port.unwrap_or(made.base_port),
@@ -130,7 +132,8 @@ fn settle(flags: &DevFlags) -> anyhow::Result<Made> {
     };
     if asked != made {
         bail!(
-            "{} holds a cluster made with --nodes {} --base-port {} --zones {}{}; start it so, or choose another --dir",
+            "{} contains a cluster created with --nodes {} --base-port {} --zones {}{}; use the \
+             same flags or choose another --dir",
             flags.dir.display(),
             made.nodes,
             made.base_port,
@@ -141,7 +144,7 @@ fn settle(flags: &DevFlags) -> anyhow::Result<Made> {
     Ok(made)
 }
 
-/// Where the certificates of a secured cluster are.
+/// The directory that holds the certificates of a TLS-enabled cluster.
 struct Secured {
     dir: PathBuf,
 }
@@ -164,7 +167,7 @@ impl Secured {
     }
 }
 
-/// Makes certificates for every node and an admin, unless they are there.
+/// Generates any missing certificates for the nodes and the admin client.
 fn secure(dir: &Path, made: &Made) -> anyhow::Result<Secured> {
     let dir = dir.join("certs");
     let absent = |name: &String| !certs::Made::of(&dir, name).cert.exists();
@@ -188,7 +191,7 @@ fn zone(made: &Made, index: u16) -> String {
 
 type Ending = (String, String);
 
-/// Starts one node and forwards its log. Dropping what is returned tells it to stop.
+/// Starts one node and forwards its log. Dropping the returned handle makes the node shut down.
 fn start_node(
     dir: &Path,
     made: &Made,
@@ -205,12 +208,13 @@ fn start_node(
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
-        // Out of the terminal's group, so that Ctrl-C comes to them through us, in order.
+        // Use a separate process group, so that Ctrl-C reaches only this process, which then stops
+        // the nodes cleanly.
         .process_group(0)
         .kill_on_drop(true)
         .spawn()?;
-    let stdin = child.stdin.take().context("the child has a standard input")?;
-    let log = child.stderr.take().context("the child has a standard error")?;
+    let stdin = child.stdin.take().context("failed to capture the node's standard input")?;
+    let log = child.stderr.take().context("failed to capture the node's standard error")?;
     let label = label(index);
     tokio::spawn(async move {
         let mut lines = BufReader::new(log).split(b'\n');
@@ -218,7 +222,7 @@ fn start_node(
             say(&format!("{label} {}", String::from_utf8_lossy(&line)));
         }
         let how = how_it_ended(&mut child).await;
-        let _ = ended.send((name(index), how)).await; // nobody waits any more
+        let _ = ended.send((name(index), how)).await; // the receiver may have been dropped
     });
     Ok(stdin)
 }
@@ -227,16 +231,16 @@ async fn how_it_ended(child: &mut Child) -> String {
     use std::os::unix::process::ExitStatusExt;
     match child.wait().await {
         Ok(status) => match (status.code(), status.signal()) {
-            (Some(code), _) => format!("ended with exit code {code}"),
+            (Some(code), _) => format!("exited with code {code}"),
             (None, Some(signal)) => format!("was killed by signal {signal}"),
-            (None, None) => "ended".into(),
+            (None, None) => "exited".into(),
         },
-        Err(error) => format!("ended: {error}"),
+        Err(error) => format!("exited with unknown status: {error}"),
     }
 }
 
-/// Waits until every node answers, makes the cluster if they are blank, and waits until each
-/// sees all the others up.
+/// Waits until every node responds, initializes the cluster if the nodes are blank, and waits until
+/// every node sees all others as up.
 async fn bring_up(made: &Made, secured: Option<&Secured>) -> anyhow::Result<()> {
     let dial = Dial { tls: secured.map(Secured::client).transpose()?.flatten(), from: None };
     let mut clients = Vec::new();
@@ -255,7 +259,7 @@ async fn bring_up(made: &Made, secured: Option<&Secured>) -> anyhow::Result<()> 
             members: members.collect(),
             default_keyspace: None,
         };
-        clients[0].admin().init_cluster(request).await.context("the cluster could not be made")?;
+        clients[0].admin().init_cluster(request).await.context("failed to initialize the cluster")?;
     }
     let meeting = async {
         for client in &clients {
@@ -266,7 +270,7 @@ async fn bring_up(made: &Made, secured: Option<&Secured>) -> anyhow::Result<()> 
         anyhow::Ok(())
     };
     let met = tokio::time::timeout(START_MAX, meeting).await;
-    met.with_context(|| format!("the nodes did not meet in {} s", START_MAX.as_secs()))?
+    met.with_context(|| format!("the nodes did not connect to each other within {} s", START_MAX.as_secs()))?
 }
 
 async fn view(client: &Client) -> anyhow::Result<ClusterView> {
@@ -285,11 +289,12 @@ async fn answering(dial: &Dial, address: &str) -> anyhow::Result<Client> {
         }
     };
     let answered = tokio::time::timeout(START_MAX, trying).await;
-    answered.with_context(|| format!("no answer from {address} in {} s", START_MAX.as_secs()))
+    answered.with_context(|| format!("no response from {address} within {} s", START_MAX.as_secs()))
 }
 
-/// Whether a node that ended is no member any more. One that still gives away what it holds may be
-/// about to be none; if that lasts it was stopped over it, and is to go on.
+/// Returns whether a node that exited has been removed from the cluster. If the node is still
+/// leaving, waits briefly for the removal to complete. If it does not complete, the node was
+/// interrupted while leaving and should be restarted.
 async fn was_removed(made: &Made, secured: Option<&Secured>, node: &str) -> bool {
     let Ok(tls) = secured.map(Secured::client).transpose() else { return false };
     let dial = Dial { tls: tls.flatten(), from: None };
@@ -313,7 +318,7 @@ fn announce(dir: &Path, made: &Made, secured: Option<&Secured>) {
     let nodes: Vec<String> =
         (0..made.nodes).map(|index| format!("{} {}", name(index), address(made, index))).collect();
     say(&format!("cluster {CLUSTER_NAME} is up: {}", nodes.join(", ")));
-    say(&format!("data in {}; started again on it, the data is still there", dir.display()));
+    say(&format!("data is stored in {} and persists across restarts", dir.display()));
     let mut exports = Vec::new();
     if made.base_port != proto::DEFAULT_PORT {
         exports.push(format!("KVCTL_ENDPOINTS={}", address(made, 0)));
@@ -345,7 +350,7 @@ fn restart_line(dir: &Path, made: &Made, secured: Option<&Secured>, node: &str) 
     line
 }
 
-/// The node's name, in its own colour on a terminal.
+/// Returns the node's name as a log prefix, coloured if standard error is a terminal.
 fn label(index: u16) -> String {
     let colours = [36, 33, 35, 32, 34, 31];
     let plain = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());

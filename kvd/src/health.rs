@@ -1,4 +1,5 @@
-//! Whether clients are served here, for load balancers and whoever else asks the standard way.
+//! The standard gRPC health service, which tells load balancers whether this node accepts client
+//! requests.
 
 use kvd_cluster::node::Node;
 use kvd_net::errors::Failure;
@@ -9,16 +10,17 @@ use tonic_health::ServingStatus::{self, NotServing, Serving};
 use tonic_health::pb::health_server::{self, HealthServer};
 use tonic_health::server::{HealthReporter, health_reporter};
 
-/// The node as a whole, and the service that clients use.
+/// Service names whose status reflects client readiness: the whole server (empty name) and the
+/// key-value service.
 const FOR_CLIENTS: [&str; 2] = ["", kv_server::SERVICE_NAME];
 
-/// Whether clients are served by a node; why not.
+/// Returns `Ok` if the node accepts client requests, or the reason why it does not.
 pub fn serves(node: &Node) -> Result<(), Failure> {
     node.cluster()?;
     node.intake.is_open()
 }
 
-/// What is told of a node.
+/// Publishes a node's readiness through the gRPC health service.
 pub struct Health {
     node: Arc<Node>,
     reporter: HealthReporter,
@@ -26,8 +28,8 @@ pub struct Health {
 }
 
 impl Health {
-    /// That of a node as it is now, and the service that tells it. Operators are served as long as the
-    /// process runs.
+    /// Creates the health publisher and its gRPC service, initialized with the node's current
+    /// status. The admin service is reported as serving for as long as the process runs.
     pub async fn of(node: Arc<Node>) -> (Arc<Self>, HealthServer<impl health_server::Health>) {
         let (reporter, service) = health_reporter();
         reporter.set_service_status(admin_server::SERVICE_NAME, Serving).await;
@@ -36,7 +38,7 @@ impl Health {
         (health, service)
     }
 
-    /// Tells of every change, as long as the node runs.
+    /// Publishes every readiness change until the node stops.
     pub async fn keep_telling(self: Arc<Self>) {
         loop {
             self.node.intake.changed.notified().await;
@@ -44,7 +46,7 @@ impl Health {
         }
     }
 
-    /// Tells how it is now. Who watches hears of changes alone.
+    /// Publishes the current status if it has changed, so that watchers see only changes.
     pub async fn tell(&self) {
         let mut told = self.told.lock().await;
         let now = if serves(&self.node).is_ok() { Serving } else { NotServing };
@@ -55,7 +57,8 @@ impl Health {
         }
     }
 
-    /// Tells no more. Whoever watches would else be waited for when the node stops.
+    /// Clears all statuses, which ends open watch streams. Otherwise shutdown would wait for those
+    /// streams.
     pub async fn end(&self) {
         let mut reporter = self.reporter.clone();
         for service in FOR_CLIENTS.into_iter().chain([admin_server::SERVICE_NAME]) {

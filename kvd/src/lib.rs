@@ -1,8 +1,9 @@
-//! The daemon: its command line, configuration and APIs, and the wiring of the crates in `kvd/crates`.
+//! The kvd daemon: its command line, configuration and APIs, and the code that wires together the
+//! crates in `kvd/crates`.
 //!
-//! A put passes through [`kvd_net::listener`], [`api`] and [`kvd_coordinator::put`], which asks
-//! [`kvd_core::quorum`] what to do. It is written to [`kvd_storage`] on this node, and on the other replicas
-//! by way of [`kvd_cluster::link`].
+//! A put passes through [`kvd_net::listener`], [`api`] and [`kvd_coordinator::put`], which drives
+//! the state machines in [`kvd_core::quorum`]. The value is written to [`kvd_storage`] on this node
+//! and sent to the other replicas over [`kvd_cluster::link`].
 
 pub mod api;
 pub mod certs;

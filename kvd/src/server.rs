@@ -1,4 +1,4 @@
-//! All wiring: start, serve, drain, stop.
+//! Node lifecycle: wires the components together, serves requests, drains and shuts down.
 
 use crate::api::{AdminService, Daemon, HttpLayer, KvService, ReplicaService, Serves};
 use crate::config::Config;
@@ -56,17 +56,17 @@ use tonic::service::Routes;
 use tower::Layer;
 use tower::util::Either;
 
-/// Requests under way when the node is told to stop may take so long.
+/// Maximum time to wait for in-flight requests during shutdown.
 const DRAIN_MAX: Duration = Duration::from_secs(10);
 
-/// Then connections are given so long to close.
+/// Maximum time to wait for connections to close after draining.
 const CLOSE_MAX: Duration = Duration::from_secs(2);
 
-/// Largest request a client may send, bytes. Well above any value allowed, so that one that is too
-/// large is refused in words rather than by the transport.
+/// Maximum size of a client request, in bytes. It is well above the value size limit, so that an
+/// oversized value gets a descriptive error instead of a transport error.
 const CLIENT_REQUEST_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// Who may read metrics where they are served apart.
+/// Connection limits for the separate metrics port.
 const METRICS_LIMITS: Limits = Limits {
     connections: 64,
     connections_per_address: 32,
@@ -74,7 +74,7 @@ const METRICS_LIMITS: Limits = Limits {
     age: Duration::ZERO,
 };
 
-/// That the log cannot be written, or is again, is told no more often.
+/// Minimum interval between events that report that logging has failed or recovered.
 const LOG_TOLD_EVERY: Duration = Duration::from_secs(60);
 
 /// The handler of the main port or of the metrics port. With one type for both, the HTTP server is
@@ -83,16 +83,18 @@ type PortHandler = Either<<MemoryLayer as Layer<HttpHandler>>::Service, HttpHand
 
 type HttpHandler = <HttpLayer as Layer<Routes>>::Service;
 
-/// Runs one node until it is told to stop.
+/// Runs one node until it is asked to stop.
 pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
-    // Files that cannot be used are better known before anything is open.
+    // Load the TLS and access files first, so that errors in them are reported before anything is
+    // opened.
     let tls = config.tls.clone().map(Tls::load).transpose()?.map(Arc::new);
     let access = config.access.as_deref().map(Access::load).transpose()?.unwrap_or_default();
     allow_open_files(config.limits.connections);
-    // The port first: nothing on disk changes if it is taken.
+    // Bind the port before opening the data directory, so that nothing on disk changes if the port
+    // is in use.
     let listener = TcpListener::bind(config.listen).await.with_context(|| {
         format!(
-            "cannot listen on {}: is another kvd running? choose another with --listen",
+            "cannot listen on {}: is another kvd running? Choose another address with --listen",
             config.listen
         )
     })?;
@@ -102,7 +104,7 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
     };
     let for_metrics = match config.metrics_listen {
         Some(address) => Some(TcpListener::bind(address).await.with_context(|| {
-            format!("cannot serve metrics on {address}: choose another with --metrics-listen")
+            format!("cannot serve metrics on {address}: choose another address with --metrics-listen")
         })?),
         None => None,
     };
@@ -143,7 +145,7 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
         protocol_level = supported.0,
         platform = platform::NAME,
         data_dir = %config.data_dir.display(),
-        "kvd {} listens", env!("CARGO_PKG_VERSION"),
+        "kvd {} listening", env!("CARGO_PKG_VERSION"),
     );
     tell_how_secure(&config, tls.as_deref());
     tell_whether_it_fits(&config);
@@ -157,7 +159,7 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
             "serving"
         ),
         Err(_) => {
-            tracing::info!("blank: waiting to be given a cluster: {}", proto::shell::INIT);
+            tracing::info!("node is blank and waiting to join a cluster; to create one, run: {}", proto::shell::INIT);
         }
     }
 
@@ -170,7 +172,7 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
     addresses.first_look().await;
     node.spawn(Arc::clone(&addresses).run());
     let door = Door::new(tls, config.limits, Arc::clone(&addresses) as _);
-    let for_clients = ClientThreads::start().context("no threads for clients")?;
+    let for_clients = ClientThreads::start().context("failed to start the client threads")?;
     let entrants = door.open(listener, for_clients.handle().clone());
     let services = services(&daemon, health_service)?;
     let memory = ClientMemory::new(config.client_bytes);
@@ -203,12 +205,12 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
         }
         () = daemon.planner.moves.gone() => Ok(()),
         why = storage_stopped(&store) => {
-            tracing::error!(why, "storage stopped: this node no longer votes, and exits");
+            tracing::error!(why, "storage stopped after an error; shutting down the node");
             Err(anyhow!("storage stopped: {why}"))
         }
     };
     systemd::notify_stopping();
-    // A store that has stopped tells why itself.
+    // Skip the drain if storage has stopped, because requests then fail with the storage error.
     if outcome.is_ok() {
         node.intake.stop();
         health.tell().await;
@@ -216,21 +218,21 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
     }
     node.stop.cancel();
     health.end().await;
-    // Whoever still hangs on is cut off.
+    // Connections that are still open after the timeout are dropped.
     let _ = tokio::time::timeout(CLOSE_MAX, futures_util::future::join_all(serving)).await;
     drop(for_clients);
     blocking::spawn(spans::finish).await?;
     outcome?;
     let closing = blocking::spawn(move || store.close());
     let Some(mark) = closing.await? else {
-        return Err(anyhow!("storage stopped while draining; the next start begins another life"));
+        return Err(anyhow!("storage stopped while draining; the node will start with a new incarnation"));
     };
     node.identity.directory().stopped_cleanly(mark)?;
     tracing::info!("stopped");
     Ok(())
 }
 
-/// Runs all that goes on in a node beside requests.
+/// Creates the node's subsystems and spawns their background tasks.
 fn run_parts(node: &Arc<Node>, config: &Config) -> Arc<Daemon> {
     let tree = Tree::of(node.store.clone());
     let detector = Detector::new(node);
@@ -241,7 +243,7 @@ fn run_parts(node: &Arc<Node>, config: &Config) -> Arc<Daemon> {
     let moves = Moves::new(node, (&tree, &scrub, &hints), config.transfer_bytes_per_second);
     {
         let (moves, repair) = (Arc::clone(&moves), Arc::clone(&repair));
-        node.set_status(move || status::status(&moves, &repair)); // links tell it
+        node.set_status(move || status::status(&moves, &repair)); // sent to peers in heartbeats
     }
     node.spawn(link::run(Arc::clone(node)));
     node.spawn(Arc::clone(&detector).run());
@@ -275,18 +277,19 @@ fn run_parts(node: &Arc<Node>, config: &Config) -> Arc<Daemon> {
     })
 }
 
-/// Where connections to other nodes come from: the address this node listens on, if it is the one
-/// the others know it by. Then who speaks to whom can be told from outside, by a firewall too.
+/// Returns the source address for peer connections: the listen address, if it is also the
+/// advertised address. This lets firewalls and other observers identify the node that opened a
+/// connection.
 fn outgoing(listens_on: IpAddr, advertised: &str) -> Option<IpAddr> {
     let advertised: SocketAddr = advertised.parse().ok()?;
     (advertised.ip() == listens_on && !listens_on.is_unspecified()).then_some(listens_on)
 }
 
-/// Every connection is an open file, and so is every file of the store.
+/// Raises the open file limit to cover all connections and storage files.
 fn allow_open_files(connections: usize) {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     const BESIDE: u64 = 512;
-    // Clients, and as much again for nodes.
+    // Allow for the client connections, and the same number again for peer connections.
     let wanted = 2 * connections as u64 + BESIDE;
     let now = getrlimit(Resource::Nofile);
     if now.current.is_none_or(|current| current >= wanted) {
@@ -296,15 +299,17 @@ fn allow_open_files(connections: usize) {
     let raised = setrlimit(Resource::Nofile, Rlimit { current: Some(current), ..now });
     if raised.is_err() || current < wanted {
         tracing::warn!(
-            "the system lets this process open {current} files; {connections} connections want {wanted}: ulimit -n, or --connections-max"
+            "the open file limit is {current}, but {connections} connections require {wanted}; \
+             raise ulimit -n or lower --connections-max"
         );
     }
 }
 
-/// Tells of a log that cannot be written where it can still be seen: among the node's events.
+/// Reports logging failures and recoveries in the node's event list, which remains readable when
+/// the log is not.
 async fn tell_of_log(node: Arc<Node>) {
     let mut trouble = stderr::trouble();
-    trouble.mark_changed(); // it may have begun before
+    trouble.mark_changed(); // logging may have failed before this task started
     let mut was_in_trouble = false;
     while trouble.changed().await.is_ok() {
         let why = trouble.borrow_and_update().clone();
@@ -313,47 +318,49 @@ async fn tell_of_log(node: Arc<Node>) {
         }
         was_in_trouble = !why.is_empty();
         let (level, what) = match was_in_trouble {
-            true => (Level::Degraded, format!("lines of the log are lost: {why}")),
-            false => (Level::Ok, "the log is written again".to_owned()),
+            true => (Level::Degraded, format!("log lines are being dropped: {why}")),
+            false => (Level::Ok, "logging has recovered".to_owned()),
         };
         node.events.add(level, what);
-        tokio::time::sleep(LOG_TOLD_EVERY).await; // a slow reader makes it come and go
+        tokio::time::sleep(LOG_TOLD_EVERY).await; // a slow log reader can make the state flap
     }
 }
 
-/// Where memory is limited, whoever takes more of it is killed.
+/// Warns if the configured memory budgets exceed the memory limit, because the process would be
+/// killed on reaching it.
 fn tell_whether_it_fits(config: &Config) {
     let (needed, limit) = (config.memory_bytes(), platform::memory_limit_bytes());
     if let Some(limit) = limit.filter(|limit| *limit < needed) {
         tracing::warn!(
-            "this node may come to use {} MiB of memory, and is allowed {}: lower --cache-mib, --write-buffer-mib \
-             or --client-mib",
+            "this node may use up to {} MiB of memory, but its limit is {} MiB; lower --cache-mib, \
+                 --write-buffer-mib or --client-mib",
             needed >> 20,
             limit >> 20,
         );
     }
 }
 
-/// Says at every start what an operator must not overlook.
+/// Logs at startup whether TLS is enabled, and warns if the node is exposed without it.
 fn tell_how_secure(config: &Config, tls: Option<&Tls>) {
     match tls {
         Some(tls) => {
             let facts = &tls.now().facts;
             let names = facts.names.join(", ");
-            tracing::info!(certificate = facts.name, names, "connections are secured by TLS");
+            tracing::info!(certificate = facts.name, names, "TLS is enabled");
         }
         None if !config.listen.ip().is_loopback() => tracing::warn!(
-            "INSECURE: everybody who can reach {} can read, write and take over this node; see --tls-cert",
+            "INSECURE: anyone who can reach {} can read and write data and take over this node; \
+             see --tls-cert",
             config.listen
         ),
         None => {}
     }
 }
 
-/// Reads certificates and access file again whenever told by SIGHUP.
+/// Reloads the certificates and the access file on every SIGHUP.
 async fn reload_on_hangup(node: Arc<Node>, mut hangup: Signal) {
     while hangup.recv().await.is_some() {
-        // Both outcomes are told in the node's events.
+        // `reload` reports both success and failure in the node's event list.
         tokio::task::block_in_place(|| {
             let outcome = certs::reload(&node).map_err(tonic::Status::internal);
             node.security.audit.add(
@@ -366,7 +373,7 @@ async fn reload_on_hangup(node: Arc<Node>, mut hangup: Signal) {
     }
 }
 
-/// All that is served, to whomever.
+/// Builds the routes for all gRPC services.
 fn services(
     daemon: &Arc<Daemon>,
     health: tonic_health::pb::health_server::HealthServer<
@@ -388,19 +395,19 @@ fn services(
         .add_service(replica.max_decoding_message_size(MESSAGE_BYTES_MAX))
         .add_service(health)
         .add_service(reflection().build_v1()?)
-        // Many tools ask for this one alone.
+        // Many tools support only the v1alpha reflection API.
         .add_service(reflection().build_v1alpha()?);
     Ok(services.routes().prepare())
 }
 
-/// Serves metrics and probes, and nothing else, until the node stops.
+/// Serves only metrics and health probes, until the node stops.
 async fn serve_metrics(server: Server<impl Handler>, entrants: Entrants) {
     let Entrants { nodes, clients, links } = entrants;
-    drop(links); // here they are closed
+    drop(links); // peer connections to the metrics port are closed
     server.run(ReceiverStream::new(nodes).merge(ReceiverStream::new(clients))).await;
 }
 
-/// Serves links that speak no HTTP, until the node stops.
+/// Serves peer connections that use the native protocol instead of HTTP, until the node stops.
 async fn serve_links(daemon: Arc<Daemon>, mut callers: mpsc::Receiver<LinkCaller<Stream>>) {
     while let Some(caller) = callers.recv().await {
         let node = Arc::clone(&daemon.node);
@@ -408,7 +415,7 @@ async fn serve_links(daemon: Arc<Daemon>, mut callers: mpsc::Receiver<LinkCaller
     }
 }
 
-/// The HTTP server for one port.
+/// Builds the HTTP server for one port.
 fn server<H>(node: &Node, config: &Config, is_tls: bool, handler: H) -> Server<H> {
     let (origins, hosts) = (config.allowed_origins.clone(), config.allowed_hosts.clone());
     let browsers =
@@ -419,10 +426,11 @@ fn server<H>(node: &Node, config: &Config, is_tls: bool, handler: H) -> Server<H
 async fn storage_stopped(store: &Store) -> String {
     let mut stopped = store.stopped();
     let why = stopped.wait_for(Option::is_some).await.map(|why| why.clone());
-    why.ok().flatten().unwrap_or_else(|| "its writer ended".into())
+    why.ok().flatten().unwrap_or_else(|| "the writer thread exited".into())
 }
 
-/// Returns, with the reason, when a signal or the end of standard input says so.
+/// Waits for SIGTERM, SIGINT or, if `with_stdin` is set, the end of standard input. Returns the
+/// reason for the shutdown.
 async fn told_to_stop(
     (mut terminate, mut interrupt): (Signal, Signal),
     with_stdin: bool,
@@ -437,7 +445,7 @@ async fn told_to_stop(
     tokio::select! {
         _ = terminate.recv() => "SIGTERM",
         _ = interrupt.recv() => "SIGINT",
-        () = stdin_ended => "the process that started it is gone",
+        () = stdin_ended => "the parent process closed standard input",
     }
 }
 

@@ -1,4 +1,4 @@
-//! What identifies a build: version, protocol level and commit.
+//! Build identification: version, protocol level and commit.
 
 use std::sync::LazyLock;
 
@@ -10,7 +10,7 @@ pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// The commit this was built from, or an empty string if it is unknown.
 pub const COMMIT: &str = env!("KVD_BUILD_COMMIT");
 
-/// What `--version` prints after the program name.
+/// Returns the text that `--version` prints after the program name.
 pub fn description() -> &'static str {
     static TEXT: LazyLock<String> = LazyLock::new(|| match COMMIT {
         "" => format!("{VERSION} (protocol level {PROTOCOL_LEVEL})"),

@@ -1,4 +1,4 @@
-//! Connects to any node of a cluster.
+//! A client that connects to any node of a cluster.
 
 use crate::MESSAGE_BYTES_MAX;
 use crate::dial::{Dial, DialError};
@@ -13,7 +13,7 @@ use std::time::Duration;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
-/// Wait this long for one endpoint before the next is tried beside it.
+/// How long to wait for one endpoint before also trying the next.
 const RACE_STEP: Duration = Duration::from_millis(200);
 
 /// A connection to one node.
@@ -23,25 +23,26 @@ pub struct Client {
     endpoint: String,
 }
 
-/// No endpoint could be reached: each with its reason, in the order given.
+/// The error returned when no endpoint is reachable. It lists each endpoint and its failure, in the
+/// order given.
 #[derive(Clone, Debug, Default, thiserror::Error)]
 #[error("no node reachable: {}", .tried.iter().map(|(at, why)| format!("{at} {why}")).collect::<Vec<_>>().join(", "))]
 pub struct Unreachable {
-    /// Endpoint and what went wrong there.
+    /// Each endpoint and the reason why connecting to it failed.
     pub tried: Vec<(String, String)>,
-    /// What secures the connections is at fault at each of them.
+    /// Whether every endpoint failed with a TLS error.
     pub is_tls: bool,
 }
 
 impl Client {
-    /// Connects to the first of `endpoints` (`host:port`) that answers. The next is begun as soon as
-    /// one fails or has taken 200 ms, so a bad one costs no more than that; each is given `timeout` to
-    /// connect.
+    /// Connects to the first of `endpoints` (`host:port`) that responds. The next attempt starts as
+    /// soon as the previous one fails or has taken 200 ms, so a bad endpoint adds at most that
+    /// delay. `timeout` applies to each attempt.
     pub async fn connect(endpoints: &[String], timeout: Duration) -> Result<Self, Unreachable> {
         Self::connect_by(&Dial::default(), endpoints, timeout).await
     }
 
-    /// The same by `dial`, which may secure it.
+    /// Connects like [`Self::connect`], using the TLS settings and source address in `dial`.
     pub async fn connect_by(
         dial: &Dial,
         endpoints: &[String],
@@ -51,8 +52,9 @@ impl Client {
         Self::connect_where(dial, endpoints, timeout, any).await
     }
 
-    /// The same, to the first that `accept` takes as well. It is given a connected client; why it does
-    /// not take it stands beside why others could not be reached.
+    /// Connects like [`Self::connect_by`], to the first endpoint that `accept` approves. `accept`
+    /// receives a connected client, and its rejections are reported along with the connection
+    /// errors.
     pub async fn connect_where<F, R>(
         dial: &Dial,
         endpoints: &[String],
@@ -100,7 +102,7 @@ impl Client {
         Err(Unreachable { tried: tried.collect(), is_tls })
     }
 
-    /// Where this client is connected.
+    /// Returns the endpoint that this client is connected to.
     pub fn endpoint(&self) -> &str {
         &self.endpoint
     }
@@ -124,14 +126,14 @@ impl Client {
         rpc::send(self.channel.clone(), request, timeout)
     }
 
-    /// Calls of applications.
+    /// Returns a client for the key-value service.
     pub fn kv(&self) -> KvClient<Channel> {
         KvClient::new(self.channel.clone())
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX)
     }
 
-    /// Calls of operators.
+    /// Returns a client for the admin service.
     pub fn admin(&self) -> AdminClient<Channel> {
         AdminClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
@@ -144,8 +146,8 @@ fn tuned(endpoint: Endpoint) -> Endpoint {
         .keep_alive_timeout(Duration::from_secs(5))
 }
 
-/// The innermost error's text, without the system's number for it: "Connection refused" rather
-/// than "transport error" or "Connection refused (os error 111)".
+/// Returns the message of the innermost error without the OS error number: "Connection refused"
+/// rather than "transport error" or "Connection refused (os error 111)".
 pub fn root_cause(error: &dyn std::error::Error) -> String {
     let mut cause = error;
     while let Some(source) = cause.source() {
@@ -162,10 +164,11 @@ mod tests {
     use tokio::io::AsyncWriteExt;
     use tokio::net::TcpListener;
 
-    /// What a server says first: settings, all as usual.
+    /// An empty HTTP/2 SETTINGS frame, which a server sends first.
     const SETTINGS: &[u8] = &[0, 0, 0, 4, 0, 0, 0, 0, 0];
 
-    /// Takes connections; greets who comes only if it is to.
+    /// Starts a listener that accepts connections, and sends a SETTINGS frame on each if `greets`
+    /// is set.
     async fn listen(greets: bool) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();

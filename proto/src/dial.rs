@@ -1,6 +1,6 @@
-//! One connection to one node: TCP, TLS if it is to be secured, and the node's first word. Until
-//! that is heard nothing is connected: a port that takes connections may belong to a stopped process,
-//! or speak something else.
+//! Opens a connection to one node: TCP, optional TLS, and the server's first HTTP/2 frame. The
+//! connection is not considered established until that frame arrives, because a port that accepts
+//! connections may belong to a suspended process or use another protocol.
 
 use crate::client::root_cause;
 use crate::tls::{ClientTls, is_of_tls, words};
@@ -17,38 +17,39 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tonic::transport::{Channel, Endpoint};
 
-/// What every HTTP/2 client says first.
+/// The HTTP/2 client connection preface.
 pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// Room to look at the first word; what is longer passes by.
+/// Size of the buffer for inspecting the server's greeting. Any further bytes are passed through
+/// uninspected.
 const FIRST_WORD_BYTES: usize = 512;
 
 const FRAME_HEADER_BYTES: usize = 9;
 const FRAME_SETTINGS: u8 = 4;
 const FRAME_GOAWAY: u8 = 7;
 
-/// What a server that speaks TLS begins with where it hears none.
+/// The content type of a TLS alert record, which a TLS server sends when it receives plaintext.
 const TLS_ALERT: u8 = 21;
 
-/// Why a client is sent away that speaks no TLS.
+/// The HTTP/2 error code with which a server rejects a client that does not use TLS.
 const INADEQUATE_SECURITY: u8 = 12;
 
-/// How to connect.
+/// Settings for connecting to a node.
 #[derive(Clone, Debug, Default)]
 pub struct Dial {
-    /// What secures the connection; none: nothing does.
+    /// The TLS configuration, or `None` for a plaintext connection.
     pub tls: Option<ClientTls>,
-    /// Where it comes from; none: whichever address the system takes.
+    /// The source address to bind to, or `None` to let the operating system choose.
     pub from: Option<IpAddr>,
 }
 
-/// Why a node is not connected to, in words that can follow its address.
+/// A failure to connect to a node. The message is worded to follow the node's address.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{why}")]
 pub struct DialError {
-    /// The words.
+    /// The error message.
     pub why: String,
-    /// What secures the connection is at fault: trying again does not help.
+    /// Whether this is a TLS error, in which case retrying does not help.
     pub is_tls: bool,
 }
 
@@ -65,20 +66,21 @@ impl From<String> for DialError {
 }
 
 impl Dial {
-    /// A channel to the node at `address` (`host:port`), connected within `timeout`. It connects anew
-    /// by itself when it is lost. `tune` sets more of it.
+    /// Opens a channel to the node at `address` (`host:port`) within `timeout`. The channel
+    /// reconnects automatically. `tune` can set further endpoint options.
     ///
     /// # Errors
-    /// Why not, in words that can follow the address.
+    ///
+    /// Returns a [`DialError`] if the connection cannot be established.
     pub async fn channel(
         &self,
         address: &str,
         timeout: Duration,
         tune: impl FnOnce(Endpoint) -> Endpoint,
     ) -> Result<Channel, DialError> {
-        // Whatever secures it is this connector's: to tonic it is a connection like any other.
+        // The connector handles TLS itself, so tonic sees a plaintext connection.
         let endpoint = Endpoint::from_shared(format!("http://{address}"));
-        let endpoint = tune(endpoint.map_err(|_| "is not host:port".to_owned())?);
+        let endpoint = tune(endpoint.map_err(|_| "is not a valid host:port address".to_owned())?);
         let (dial, to) = (self.clone(), address.to_owned());
         let connector = tower::service_fn(move |_| {
             let (dial, to) = (dial.clone(), to.clone());
@@ -102,11 +104,12 @@ impl Dial {
         })
     }
 
-    /// A connection to the node at `address`, made within `timeout`, for who speaks no HTTP on it. Nothing was
-    /// said yet: what comes of the first word is for the caller to judge.
+    /// Opens a raw stream to the node at `address` within `timeout`, for protocols other than HTTP.
+    /// No application data is exchanged, so the caller must validate the peer's first message.
     ///
     /// # Errors
-    /// Why not, in words that can follow the address.
+    ///
+    /// Returns a [`DialError`] if the connection cannot be established.
     pub async fn stream(
         &self,
         address: &str,
@@ -142,7 +145,7 @@ impl Dial {
                 Err(error) => failed = Some(error),
             }
         }
-        Err(failed.unwrap_or_else(|| io::Error::other("has no address")))
+        Err(failed.unwrap_or_else(|| io::Error::other("did not resolve to any address")))
     }
 
     async fn tcp_to(&self, to: SocketAddr) -> io::Result<TcpStream> {
@@ -151,7 +154,7 @@ impl Dial {
             socket.bind(SocketAddr::new(from, 0))?;
         }
         let stream = socket.connect(to).await?;
-        // A small request would wait for the acknowledgement of the one before: 40 ms.
+        // With Nagle's algorithm, a small request could wait 40 ms for the ACK of the previous one.
         stream.set_nodelay(true)?;
         Ok(stream)
     }
@@ -163,32 +166,33 @@ async fn within<T>(
 ) -> Result<T, DialError> {
     match tokio::time::timeout(timeout, connecting).await {
         Ok(connected) => connected,
-        Err(_) => Err(format!("did not answer within {} ms", timeout.as_millis()).into()),
+        Err(_) => Err(format!("did not respond within {} ms", timeout.as_millis()).into()),
     }
 }
 
-/// The host of `host:port`, as a certificate names it.
+/// Returns the host part of `host:port` as a TLS server name.
 fn server_name(address: &str) -> Result<ServerName<'static>, DialError> {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     let host = host.trim_start_matches('[').trim_end_matches(']');
     ServerName::try_from(host.to_owned()).map_err(|_| {
-        DialError::tls(format!("cannot be secured: no certificate can be for {host:?}"))
+        DialError::tls(format!("cannot be used with TLS: {host:?} is not a valid server name"))
     })
 }
 
-/// Has the node say its first word, and judges it.
+/// Sends the HTTP/2 preface, then reads and validates the server's greeting.
 async fn first_word(mut stream: Box<dyn Stream>, secured: bool) -> Result<Connection, DialError> {
     let mut word = Vec::with_capacity(FIRST_WORD_BYTES);
-    // A server says it unasked, but one that speaks TLS alone must first see that this side does not.
+    // An HTTP/2 server sends its greeting unprompted, but a TLS-only server responds only after it
+    // has received plaintext.
     let asked = async {
         stream.write_all(PREFACE).await?;
         stream.flush().await?;
-        // It may come in parts.
+        // The greeting may arrive in several reads.
         while !is_whole(&word) && stream.read_buf(&mut word).await? > 0 {}
         Ok::<_, io::Error>(())
     };
-    // In TLS 1.3 this is where a certificate of this side's is refused. Who leaves our preface unread
-    // and closes resets the connection: what he said before counts.
+    // In TLS 1.3, a rejected client certificate surfaces here. A server that closes without reading
+    // our preface resets the connection, so prefer any bytes received before the error.
     if let Err(error) = asked.await
         && word.is_empty()
     {
@@ -196,7 +200,7 @@ async fn first_word(mut stream: Box<dyn Stream>, secured: bool) -> Result<Connec
     }
     match word.get(3) {
         Some(&FRAME_SETTINGS) => {
-            // A server that sends this side away at once says both in one breath.
+            // A server that rejects the connection immediately sends SETTINGS and GOAWAY together.
             let next = word.get(FRAME_HEADER_BYTES + length(&word)..).unwrap_or_default();
             if next.get(3) == Some(&FRAME_GOAWAY) {
                 return Err(farewell(next));
@@ -204,19 +208,20 @@ async fn first_word(mut stream: Box<dyn Stream>, secured: bool) -> Result<Connec
         }
         Some(&FRAME_GOAWAY) => return Err(farewell(&word)),
         _ if word.is_empty() && secured => {
-            let why = "closed the connection: it is full, or stops";
+            let why = "closed the connection: it may be at its connection limit or shutting down";
             return Err(why.to_owned().into());
         }
         _ if word.is_empty() => return Err("closed the connection".to_owned().into()),
         _ if word[0] == TLS_ALERT => {
-            return Err(DialError::tls("speaks TLS: name the CA that signed its certificate"));
+            return Err(DialError::tls("requires TLS: specify the CA that signed its certificate"));
         }
-        _ => return Err("is no kvd: it does not speak HTTP/2".to_owned().into()),
+        _ => return Err("is not a kvd node: it does not use HTTP/2".to_owned().into()),
     }
     Ok(Connection { stream, heard: word.into(), said: 0 })
 }
 
-/// Whether a first word tells what it is: of what may be a frame of HTTP/2, all of it.
+/// Returns whether enough of the greeting has arrived to classify it. A SETTINGS or GOAWAY frame
+/// must be complete.
 fn is_whole(word: &[u8]) -> bool {
     match word {
         [TLS_ALERT, ..] => true,
@@ -227,12 +232,13 @@ fn is_whole(word: &[u8]) -> bool {
     }
 }
 
-/// How long the payload of the frame is that begins here.
+/// Returns the payload length of the HTTP/2 frame at the start of `frame`.
 fn length(frame: &[u8]) -> usize {
     frame.iter().take(3).fold(0, |length, byte| length << 8 | usize::from(*byte))
 }
 
-/// What a server says that sends a client away with these words: its settings, and a farewell.
+/// Encodes the frames with which a server rejects a plaintext client: an empty SETTINGS frame, and
+/// a GOAWAY frame with `words` as its debug data.
 pub fn sending_away(words: &str) -> Vec<u8> {
     let words = &words.as_bytes()[..words.len().min(FIRST_WORD_BYTES / 2)];
     let length = (8 + words.len()) as u16;
@@ -244,9 +250,9 @@ pub fn sending_away(words: &str) -> Vec<u8> {
     said
 }
 
-/// The words that a node gave for sending this side away.
+/// Converts a GOAWAY frame to an error, using its debug data as the message.
 fn farewell(goaway: &[u8]) -> DialError {
-    // Behind the header: the last stream, the code.
+    // The debug data follows the header, the last stream ID and the error code.
     let end = goaway.len().min(FRAME_HEADER_BYTES + length(goaway));
     let words = goaway.get(FRAME_HEADER_BYTES + 8..end);
     let words = String::from_utf8_lossy(words.unwrap_or_default());
@@ -255,12 +261,13 @@ fn farewell(goaway: &[u8]) -> DialError {
     DialError { why, is_tls }
 }
 
-/// A stream in either direction.
+/// A bidirectional byte stream.
 pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 
-/// A connection whose first word was heard, to be read again. What an HTTP/2 client says first it
-/// has said already, and swallows when it is said again.
+/// A connection on which the preface has been sent and the server's greeting has been read. It
+/// replays the greeting to the reader, and discards the preface when the HTTP/2 client writes it
+/// again.
 struct Connection {
     stream: Box<dyn Stream>,
     heard: Bytes,
@@ -331,7 +338,7 @@ mod tests {
 
     const SETTINGS: &[u8] = &[0, 0, 0, FRAME_SETTINGS, 0, 0, 0, 0, 0];
 
-    /// What comes of connecting to a port where `said` is said.
+    /// Connects to a test server that responds with `greeting`.
     async fn connect_where(said: &'static [u8]) -> Result<Connection, DialError> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
@@ -339,7 +346,7 @@ mod tests {
             let (mut stream, _) = listener.accept().await.unwrap();
             let mut preface = vec![0; PREFACE.len()];
             stream.read_exact(&mut preface).await.unwrap();
-            // In two parts, the first too short to tell anything.
+            // Send the greeting in two parts, the first too short to classify.
             let (first, rest) = said.split_at(said.len().min(2));
             stream.set_nodelay(true).unwrap();
             stream.write_all(first).await.unwrap();
@@ -355,8 +362,8 @@ mod tests {
     async fn only_a_port_where_http2_is_spoken_is_connected_to() {
         assert!(connect_where(SETTINGS).await.is_ok());
         let why = async |said| connect_where(said).await.err().unwrap().why;
-        assert!(why(b"HTTP/1.1 400 Bad Request\r\n").await.contains("no kvd"));
-        assert!(why(b"\x15\x03\x01\0\x02\x02\x46").await.contains("speaks TLS"));
+        assert!(why(b"HTTP/1.1 400 Bad Request\r\n").await.contains("not a kvd node"));
+        assert!(why(b"\x15\x03\x01\0\x02\x02\x46").await.contains("requires TLS"));
         assert!(why(b"").await.contains("closed the connection"));
         let goaway = b"\0\0\x0d\x07\0\0\0\0\0\0\0\0\0\0\0\0\x0cwords";
         assert_eq!(why(goaway).await, "words");

@@ -1,5 +1,5 @@
-//! The environment. A variable that is set to nothing counts as absent: a compose file can only leave it
-//! empty.
+//! Access to the process environment. An empty variable is treated as unset, because a Compose file
+//! can only leave a variable empty.
 
 use clap::builder::Resettable;
 use clap::{ArgMatches, Parser};
@@ -7,17 +7,17 @@ use rustix::time::{ClockId, clock_gettime};
 use std::ffi::OsStr;
 use std::time::Duration;
 
-/// Looks variables up by `env`, past those that are empty.
+/// Wraps the lookup function `env` so that empty variables are treated as unset.
 pub fn filled(env: impl Fn(&str) -> Option<String>) -> impl Fn(&str) -> Option<String> {
     move |name| env(name).filter(|value| !value.is_empty())
 }
 
-/// What the command line and the environment say, or the end of the process.
+/// Parses the command line and environment. Exits the process if they are invalid.
 pub fn parse<T: Parser>() -> T {
     T::from_arg_matches(&matches::<T>()).unwrap_or_else(|error| error.exit())
 }
 
-/// The same with where each word comes from.
+/// Parses the command line and environment into raw matches, which record the source of each value.
 pub fn matches<T: Parser>() -> ArgMatches {
     let is_empty = |name: &OsStr| std::env::var_os(name).is_some_and(|value| value.is_empty());
     let command = T::command().mut_args(|arg| match arg.get_env().is_some_and(is_empty) {
@@ -27,13 +27,13 @@ pub fn matches<T: Parser>() -> ArgMatches {
     command.get_matches()
 }
 
-/// The name of this machine, if it has one.
+/// Returns the host name of this machine, if it has one.
 pub fn hostname() -> Option<String> {
     let name = rustix::system::uname().nodename().to_string_lossy().into_owned();
     Some(name).filter(|name| !name.is_empty())
 }
 
-/// The user and system CPU time that this process has used.
+/// Returns the user and system CPU time that this process has used.
 pub fn cpu_time() -> Option<Duration> {
     clock_gettime(ClockId::ProcessCPUTime).try_into().ok()
 }

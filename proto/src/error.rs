@@ -1,6 +1,6 @@
-//! The typed detail that every failed call carries, packed as gRPC's richer error model wants it:
-//! a `google.rpc.Status` in the `grpc-status-details-bin` trailer, so that any language's gRPC
-//! library can unpack it.
+//! The typed error detail that every failed call carries. It follows gRPC's richer error model: a
+//! `google.rpc.Status` in the `grpc-status-details-bin` trailer, which the gRPC library of any
+//! language can decode.
 
 use crate::v1::{ErrorCode, ErrorDetail, Outcome};
 use bytes::Bytes;
@@ -9,23 +9,23 @@ use tonic::{Code, Status};
 
 const TYPE_URL: &str = "type.googleapis.com/kvd.v1.ErrorDetail";
 
-/// Headers of a failed call, at most, as HTTP/2 counts them: many clients refuse more than 8 KiB, and
-/// then see no error but that.
+/// Maximum header list size of an error response, as HTTP/2 counts it. Many clients reject more
+/// than 8 KiB, and would then report that instead of the actual error.
 const HEADERS_BYTES_MAX: usize = 7 * 1024;
 
-/// What the transport adds to them: its own status and the date.
+/// Allowance for the headers that the transport adds: the HTTP status and the date.
 const OTHER_HEADERS_BYTES: usize = 128;
 
-/// What HTTP/2 counts for a header besides its name and value.
+/// The per-header overhead that HTTP/2 counts in addition to the name and value.
 const HEADER_BYTES: usize = 32;
 
-/// A longer context is left out of one that has to be shortened.
+/// Maximum size of the context in a truncated error detail. A longer context is omitted.
 const CONTEXT_BYTES_MAX: usize = 512;
 
-/// A detail that has to be shortened tells of so many replicas, those that failed first.
+/// Maximum number of replicas listed in a truncated error detail. Failed replicas are listed first.
 const REPLICAS_MAX: usize = 16;
 
-/// `google.rpc.Status`.
+/// The `google.rpc.Status` message.
 #[derive(Clone, PartialEq, Message)]
 struct RpcStatus {
     #[prost(int32, tag = "1")]
@@ -36,7 +36,7 @@ struct RpcStatus {
     details: Vec<Any>,
 }
 
-/// `google.protobuf.Any`.
+/// The `google.protobuf.Any` message.
 #[derive(Clone, PartialEq, Message)]
 struct Any {
     #[prost(string, tag = "1")]
@@ -45,7 +45,8 @@ struct Any {
     value: Bytes,
 }
 
-/// A failed call's status, with `detail` inside: whole, or shortened to what every client takes.
+/// Builds the gRPC status for an error, with `detail` embedded. The detail is truncated if
+/// necessary to fit the header size limit of common clients.
 pub fn status(detail: &ErrorDetail) -> Status {
     let whole = pack(detail);
     if header_bytes(&whole) <= HEADERS_BYTES_MAX {
@@ -54,9 +55,10 @@ pub fn status(detail: &ErrorDetail) -> Status {
     let mut short = detail.clone();
     short.replicas.sort_by_key(|replica| replica.error.is_empty());
     short.replicas.truncate(REPLICAS_MAX);
-    // A key's history may be long, and helps nobody who could not have the key.
+    // Version vectors can be long, and are of little use to a client whose request failed.
     short.replicas.iter_mut().for_each(|replica| replica.clock.clear());
-    // Without it a retry is another write, and of a long one there is no room for anything else.
+    // Keep a short context, because a retry without it is a different write. A long one would leave
+    // no space for anything else.
     if short.context.len() > CONTEXT_BYTES_MAX {
         short.context.clear();
     }
@@ -80,10 +82,12 @@ pub fn status(detail: &ErrorDetail) -> Status {
     }
 }
 
-/// Texts are not made shorter than half of this: sooner fewer replicas are told of.
+/// Text fields are not truncated to less than half this size. Replicas are dropped from the list
+/// instead.
 const TEXT_BYTES_MIN: usize = 128;
 
-/// Takes out of the middle what is too much: the ends say what it is about.
+/// Truncates `text` by removing its middle, because the start and end are the most informative
+/// parts.
 fn shorten(text: &mut String, bytes_max: usize) {
     if text.len() > bytes_max {
         let head = text.floor_char_boundary(bytes_max / 3 * 2);
@@ -113,14 +117,14 @@ fn pack(detail: &ErrorDetail) -> Status {
     Status::with_details(code, message, packed.encode_to_vec().into())
 }
 
-/// The detail inside a failed call's status, if kvd put one there.
+/// Extracts kvd's error detail from a gRPC status, if it has one.
 pub fn detail(status: &Status) -> Option<ErrorDetail> {
     let packed = RpcStatus::decode(status.details()).ok()?;
     let any = packed.details.into_iter().find(|any| any.type_url == TYPE_URL)?;
     ErrorDetail::decode(any.value).ok()
 }
 
-/// The gRPC status code that each error goes out under. The only mapping.
+/// Returns the gRPC status code for an error code. This is the only place that defines the mapping.
 pub fn grpc_code(code: ErrorCode) -> Code {
     match code {
         ErrorCode::Unspecified | ErrorCode::Internal => Code::Internal,
@@ -158,8 +162,8 @@ pub fn grpc_code(code: ErrorCode) -> Code {
     }
 }
 
-/// The HTTP status that each error goes out under. A write whose outcome is not known has one of its
-/// own: many clients send again what got a 503.
+/// Returns the HTTP status for an error. A write with an unknown outcome gets 504 rather than 503,
+/// because many clients automatically retry a 503.
 pub fn http_status(detail: &ErrorDetail) -> u16 {
     if detail.outcome() == Outcome::Unknown {
         return 504;
@@ -201,7 +205,7 @@ pub fn http_status(detail: &ErrorDetail) -> u16 {
     }
 }
 
-/// The name of an error as people and scripts see it: `QUORUM_UNMET`.
+/// Returns the user-facing name of an error code, such as `QUORUM_UNMET`.
 pub fn code_name(code: ErrorCode) -> &'static str {
     let name = code.as_str_name();
     name.strip_prefix("ERROR_CODE_").unwrap_or(name)
@@ -213,7 +217,8 @@ mod tests {
     use crate::v1::ReplicaAnswer;
     use proptest::prelude::*;
 
-    /// Texts of letters that take one byte in a header, and of those that take three for each of theirs.
+    /// Generates strings of characters that take one byte in a header, or that are percent-encoded
+    /// to three times their size.
     fn text() -> impl Strategy<Value = String> {
         let letter = prop::sample::select(vec!["a", "\\x00", "\n", "%", "é", "…", "🦀"]);
         (letter, 0_usize..10_000).prop_map(|(letter, bytes)| letter.repeat(bytes / letter.len()))

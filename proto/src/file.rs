@@ -1,4 +1,5 @@
-//! Writing a file that a user named: whatever its path leads to stays what it is.
+//! Writes a file at a user-supplied path, preserving the type, links and permissions of whatever is
+//! already there.
 
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
@@ -9,19 +10,22 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::Path;
 use tempfile::NamedTempFile;
 
-/// The only attribute that a new file gets by itself.
+/// The only extended attribute that a new file receives automatically.
 #[cfg(any(target_os = "linux", target_vendor = "apple"))]
 const LABEL: &[u8] = b"security.selinux";
 
-/// Makes `bytes` all that the file holds. A new one gets `mode`, less the umask.
+/// Replaces the contents of the file at `path` with `bytes`. A new file gets `mode`, minus the
+/// umask.
 ///
-/// A plain file is there whole or not at all: its successor is written beside it, and gets its owner
-/// and mode. What such a successor would destroy is written into instead: the other end of a link, a
-/// pipe, a device, a file with several names or with an access list. A program that runs cannot be
-/// written into, and is replaced: whoever runs it keeps the old one.
+/// A regular file is replaced atomically: a temporary file is written in the same directory, given
+/// the original's owner and mode, and renamed over it. Targets that a rename would destroy are
+/// written in place instead: symlink targets, pipes, devices, and files with several hard links or
+/// an ACL. A running executable cannot be written in place, so it is always replaced, and running
+/// processes keep the old file.
 ///
 /// # Errors
-/// The system's, if there is no permission or no space.
+///
+/// Returns the I/O error, for example if permission is denied or the disk is full.
 pub fn write(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     let found = match symlink_metadata(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => {
@@ -33,10 +37,10 @@ pub fn write(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     if let Some(mut standard) = path.metadata().ok().and_then(|reached| standard(&reached)) {
         return standard.write_all(bytes);
     }
-    // Opened in any case: a rename asks whether the directory may be written, and not the file.
+    // Always open the file, because a rename checks write permission on the directory only.
     let mut open = OpenOptions::new();
     open.write(true).truncate(false).mode(mode);
-    // A link may lead to where no file is yet.
+    // A symlink may point to a file that does not exist yet.
     let mut there = match open.create(found.is_symlink()).open(path) {
         Err(error) if error.kind() == ErrorKind::ExecutableFileBusy => {
             let program = path.canonicalize()?;
@@ -49,7 +53,7 @@ pub fn write(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
         return there.write_all(bytes);
     }
     if let Some(successor) = successor(path, &found) {
-        // Refused in a sticky directory, and of a file that is mounted on its own.
+        // The rename fails in a sticky directory, or if the file is a mount point.
         if filled(successor, bytes)?.persist(path).is_ok() {
             return Ok(());
         }
@@ -57,21 +61,21 @@ pub fn write(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     overwrite(&mut there, bytes)
 }
 
-/// A new file with these bytes. They are on the disk before it gets its name: a crash leaves the old
-/// file or the new one, and none that is empty.
+/// Writes `bytes` to a temporary file and syncs it. Syncing before the rename ensures that a crash
+/// leaves either the old file or the new one, never an empty file.
 fn filled(mut new: NamedTempFile, bytes: &[u8]) -> io::Result<NamedTempFile> {
     new.write_all(bytes)?;
     new.as_file().sync_all()?;
     Ok(new)
 }
 
-/// Makes `bytes` all that an open file holds. Space is taken before anything is written, and what is
-/// left of the old text goes last: where the disk is full, the file stays as it was.
+/// Overwrites an open file with `bytes`. Space is allocated first and the file is truncated last,
+/// so the file is unchanged if the disk is full.
 fn overwrite(file: &mut File, bytes: &[u8]) -> io::Result<()> {
     let (before, after) = (file.metadata()?.len(), bytes.len() as u64);
     if after > 0 {
         match fallocate(&*file, FallocateFlags::empty(), 0, after) {
-            // Some file systems cannot do it. ZFS on FreeBSD reports that as EINVAL.
+            // Some file systems do not support `fallocate`. ZFS on FreeBSD reports that as EINVAL.
             Ok(()) | Err(Errno::NOTSUP | Errno::NOSYS | Errno::INVAL) => {}
             Err(error) => {
                 file.set_len(before)?;
@@ -84,8 +88,8 @@ fn overwrite(file: &mut File, bytes: &[u8]) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Standard output or error, if that is what was reached. Written to by another way, it would lose
-/// what was printed before, or what is printed next.
+/// Returns standard output or standard error if it is the same file as `reached`. Writing through a
+/// separate descriptor would clobber earlier output, or be clobbered by later output.
 fn standard(reached: &Metadata) -> Option<File> {
     let same = |stream: BorrowedFd<'_>| {
         let stream = File::from(stream.try_clone_to_owned().ok()?);
@@ -95,7 +99,8 @@ fn standard(reached: &Metadata) -> Option<File> {
     same(io::stdout().as_fd()).or_else(|| same(io::stderr().as_fd()))
 }
 
-/// An empty file that can take the place of this one, if one can.
+/// Creates an empty temporary file with the same owner and mode, if the file at `path` can safely
+/// be replaced by a rename.
 fn successor(path: &Path, found: &Metadata) -> Option<NamedTempFile> {
     if !found.is_file() || found.nlink() > 1 || has_attributes(path) {
         return None;
@@ -105,12 +110,12 @@ fn successor(path: &Path, found: &Metadata) -> Option<NamedTempFile> {
     if (made.uid(), made.gid()) != (found.uid(), found.gid()) {
         fchown(new.as_file(), Some(found.uid()), Some(found.gid())).ok()?;
     }
-    // Last: a change of owner takes bits away.
+    // Set the mode last, because changing the owner clears the setuid and setgid bits.
     new.as_file().set_permissions(Permissions::from_mode(found.mode() & 0o7777)).ok()?;
     Some(new)
 }
 
-/// Whether there is more to the file than mode and owner: an access list, for one.
+/// Returns whether the file has extended attributes, such as an ACL, that a replacement would lose.
 #[cfg(any(target_os = "linux", target_vendor = "apple"))]
 fn has_attributes(path: &Path) -> bool {
     let mut names = [0; 1024];
@@ -158,7 +163,7 @@ mod tests {
             write(&path, b"2", 0o644).unwrap();
             assert_eq!((fs::read(&path).unwrap().as_slice(), mode(&path)), (&b"2"[..], kept));
             let other = fs::metadata(&path).unwrap().ino() != before.metadata().unwrap().ino();
-            assert!(other, "whoever reads the old one reads it to its end");
+            assert!(other, "existing readers must keep the old file");
         }
         assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
     }
@@ -179,7 +184,7 @@ mod tests {
         assert_eq!(fs::read_to_string(at("target")).unwrap(), "other name");
         assert_eq!(fs::read_to_string(at("new")).unwrap(), "ahead");
         assert_eq!((mode(&at("target")), fs::metadata(at("target")).unwrap().nlink()), (0o600, 2));
-        assert!(write(folder.path(), b"", 0o644).is_err(), "a directory is no file");
+        assert!(write(folder.path(), b"", 0o644).is_err(), "writing to a directory must fail");
     }
 
     #[test]
@@ -189,7 +194,7 @@ mod tests {
         for name in ["cat", "link"] {
             fs::copy("/bin/cat", at("cat")).unwrap();
             let _ = symlink("cat", at("link"));
-            // It runs until its input ends.
+            // `cat` runs until its standard input is closed.
             let mut program = Command::new(at("cat")).stdin(Stdio::piped()).spawn().unwrap();
             let written = write(&at(name), b"new", 0o644);
             drop(program.stdin.take());

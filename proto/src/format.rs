@@ -4,10 +4,11 @@ use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 
 const SIZE_UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
 
-/// Sizes from here on would round to 1024.0 with one decimal, so they use the next unit.
+/// Sizes at or above this threshold would round to 1024.0 with one decimal, so they use the next
+/// unit.
 const ROLLOVER: f64 = 1023.95;
 
-/// The same threshold for sizes without decimals.
+/// The rollover threshold for sizes formatted without decimals.
 const COMPACT_ROLLOVER: f64 = 1023.5;
 
 /// Formats a size: `412 B`, `51.2 MiB`.

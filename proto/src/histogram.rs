@@ -1,11 +1,12 @@
-//! Latency buckets: four to the octave, so a quantile is off by at most 1/8 of its value.
+//! Latency histograms with four buckets per power of two, so a quantile has a relative error of at
+//! most 1/8.
 
 use crate::v1::Histogram;
 
 pub use proto_base::buckets::{BUCKETS, bucket, lower_bound};
 
-/// The latency, in microseconds, that a share `q` (0 to 1) of the counted requests did not exceed;
-/// the middle of its bucket. `None` when nothing was counted.
+/// Returns the `q` quantile (0 to 1) in microseconds, as the midpoint of its bucket. Returns `None`
+/// if the histogram is empty.
 pub fn quantile(counts: &[u64; BUCKETS], q: f64) -> Option<u64> {
     let total: u64 = counts.iter().sum();
     if total == 0 {
@@ -22,7 +23,7 @@ pub fn quantile(counts: &[u64; BUCKETS], q: f64) -> Option<u64> {
     None
 }
 
-/// Every bucket's count, from the sparse form on the wire. Unknown buckets are dropped.
+/// Expands the sparse wire format into one count per bucket. Unknown buckets are dropped.
 pub fn dense(histogram: &Histogram) -> [u64; BUCKETS] {
     let mut counts = [0; BUCKETS];
     for (index, count) in histogram.index.iter().zip(&histogram.count) {
@@ -33,7 +34,7 @@ pub fn dense(histogram: &Histogram) -> [u64; BUCKETS] {
     counts
 }
 
-/// The sparse form on the wire.
+/// Converts bucket counts to the sparse wire format.
 pub fn sparse(counts: &[u64; BUCKETS]) -> Histogram {
     let (index, count) =
         counts.iter().enumerate().filter(|(_, n)| **n > 0).map(|(i, n)| (i as u32, *n)).unzip();

@@ -1,23 +1,23 @@
-//! The contract of kvd and the client that speaks it.
+//! The kvd gRPC API, its client, and code shared by the command-line tools.
 //!
 //! - [`v1`] is generated from `kv.proto`, `admin.proto` and `replica.proto`.
 //! - [`token`] places a key on the ring.
 //! - [`build`] identifies this build.
 //! - [`client`] connects to any node of a cluster.
-//! - [`context`] writes causal contexts as text.
-//! - [`dial`] makes one connection to one node; [`tls`] what it is secured with.
-//! - [`error`] packs and unpacks the typed detail every failed call carries.
-//! - [`profile`] is how kvctl and kvtop are told where clusters are.
-//! - [`mod@file`] writes files that users name.
-//! - [`histogram`] says what the buckets of a latency histogram span.
-//! - [`op`] is how far an operation of the cluster is.
-//! - [`mod@env`] reads the environment of the programs.
-//! - [`ttl`] reads how long a value is to be there.
+//! - [`context`] encodes causal contexts as text.
+//! - [`dial`] opens a connection to one node, and [`tls`] configures TLS for it.
+//! - [`error`] encodes and decodes the typed error detail that every failed call carries.
+//! - [`profile`] reads the connection profiles of kvctl and kvtop.
+//! - [`mod@file`] writes output files at user-supplied paths.
+//! - [`histogram`] defines the buckets of latency histograms.
+//! - [`op`] computes the progress of a cluster operation.
+//! - [`mod@env`] parses command-line arguments and environment variables.
+//! - [`ttl`] parses and formats TTLs.
 //! - [`shell`] quotes and splits command lines.
 //! - [`rpc`] makes unary calls through one non-generic code path.
 //! - [`duration`] parses and formats durations.
-//! - [`mod@format`], [`plan`], [`natural`] and [`sort`] are the presentation code that kvctl and kvtop
-//!   share.
+//! - [`mod@format`], [`plan`], [`natural`] and [`sort`] are the presentation code that kvctl and
+//!   kvtop share.
 
 pub mod build;
 pub mod client;
@@ -52,14 +52,14 @@ pub mod v1 {
     tonic::include_proto!("kvd.v1");
 }
 
-/// The compiled contract, for gRPC reflection.
+/// The encoded file descriptor set, for gRPC reflection.
 pub const DESCRIPTORS: &[u8] = tonic::include_file_descriptor_set!("kvd_descriptor");
 
-/// Port of a node unless it is told otherwise.
+/// The default port of a node.
 pub const DEFAULT_PORT: u16 = 7400;
 
-/// How much of a disk is used, whole percent as `df` has it: of what is used or free, rounded up.
-/// `None` where nothing is known of it.
+/// Returns disk usage as a percentage of used plus free space, rounded up as `df` does. Returns
+/// `None` if the disk size is unknown.
 pub fn disk_used_percent(total_bytes: u64, free_bytes: u64) -> Option<u64> {
     let used = u128::from(total_bytes.saturating_sub(free_bytes));
     (total_bytes > 0).then(|| (used * 100).div_ceil(total_bytes.into()) as u64)

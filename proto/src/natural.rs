@@ -2,7 +2,8 @@
 
 use std::cmp::Ordering;
 
-/// Compares names by their letters, and by the numbers in them. Equal only if they are the same.
+/// Compares names in natural order, treating runs of digits as numbers. Only identical names
+/// compare equal.
 pub fn order(a: &str, b: &str) -> Ordering {
     let (mut left, mut right) = (a, b);
     loop {
@@ -17,7 +18,7 @@ pub fn order(a: &str, b: &str) -> Ordering {
                 let (mut ahead, mut behind) = (left.chars(), right.chars());
                 let letters = (ahead.next(), behind.next());
                 if letters == (None, None) {
-                    // n1 and n01 are two names.
+                    // Break ties so that n1 and n01 are distinct.
                     return a.cmp(b);
                 }
                 (left, right) = (ahead.as_str(), behind.as_str());
@@ -35,7 +36,7 @@ pub fn sort_by_name<T>(items: &mut [T], name: impl Fn(&T) -> &str) {
     crate::sort::by(items, |a, b| order(name(a), name(b)));
 }
 
-/// Sorts names.
+/// Sorts names in natural order.
 pub fn sort(names: &mut [String]) {
     sort_by_name(names, |name| name.as_str());
 }
@@ -59,7 +60,7 @@ mod tests {
             names,
             ["9", "10", "m", "n", "n01", "n1", "n1-9", "n1-10", "n1b", "n2", "n10", "é1"]
         );
-        // More digits than any integer has.
+        // These numbers overflow every integer type.
         assert_eq!(
             order(&format!("n{}", "9".repeat(50)), &format!("n1{}", "0".repeat(50))),
             Ordering::Less

@@ -1,18 +1,20 @@
-//! How an operation of the cluster is: whether it is over, how far it is, how much of it is stuck.
+//! The status of a cluster operation: whether it has finished, its progress, and how much of it is
+//! stalled.
 
 use crate::v1::{Op, OpState, OpSummary};
 
-/// Whether it has ended.
+/// Returns whether the operation is done or cancelled.
 pub fn is_over(op: &Op) -> bool {
     matches!(op.state(), OpState::Done | OpState::Cancelled)
 }
 
-/// How far it is, 0 to 1, as the cluster says. Only one that is done reaches 1.
+/// Returns the operation's progress, from 0 to 1. Only a completed operation reaches 1.
 pub fn progress(op: &Op) -> f64 {
     if op.state() == OpState::Done {
         return 1.0;
     }
-    // An older kvd does not say: by copies, or by transitions if none moves.
+    // Older releases do not report progress. Estimate it from copies, or from transitions if no
+    // data moves.
     let by_copies = || {
         let moving = op.pairs.iter().flat_map(|pair| &pair.moving);
         let moving: f64 = moving.map(|it| it.progress_ratio).filter(|it| it.is_finite()).sum();
@@ -24,12 +26,13 @@ pub fn progress(op: &Op) -> f64 {
     told(op.progress_ratio).or_else(by_copies).unwrap_or(0.0)
 }
 
-/// The same by what every view of the cluster has. `None`: not known.
+/// Returns the progress of an operation from its summary in the cluster view, or `None` if it is
+/// unknown.
 pub fn summary_progress(op: &OpSummary) -> Option<f64> {
     told(op.progress_ratio).or_else(|| part(op.copies_done as f64, op.copies_total))
 }
 
-/// Copies and steps that make no progress.
+/// Returns the number of stalled copies and steps.
 pub fn stuck_count(op: &Op) -> u64 {
     op.stuck.iter().map(|stuck| 1 + u64::from(stuck.more)).fold(0, u64::saturating_add)
 }

@@ -17,12 +17,12 @@ pub fn facts(plan: &Plan, ascii: bool) -> Vec<(&'static str, String)> {
         let [before, after] = bits.map(|bits| (1_u64 << bits.min(63)).to_string());
         facts.push((
             "ring",
-            format!("{} partitions; no data moves for it", becomes(&before, &after, ascii)),
+            format!("{} partitions; this moves no data", becomes(&before, &after, ascii)),
         ));
     }
     if plan.transitions > 0 {
         let count = counted(plan.transitions, "partition");
-        facts.push(("quorum", format!("{count} change replicas or quorum, one at a time")));
+        facts.push(("quorum", format!("replicas or quorum change for {count}, one at a time")));
     }
     if plan.seconds > 0 {
         let time = duration::format_seconds(plan.seconds);
@@ -36,7 +36,8 @@ pub fn facts(plan: &Plan, ascii: bool) -> Vec<(&'static str, String)> {
         let (spread, next) = (plan.spread, plan.spread + 1);
         let (now, then) = (plan.fullest_ratio, plan.fullest_ratio_next);
         let words = format!(
-            "{spread} zones, the fullest node at {now:.2} of its weight; {next} zones: {then:.2}"
+            "with {spread} zones, the fullest node holds {now:.2} times its fair share; with \
+             {next} zones, {then:.2}"
         );
         facts.push(("spread", words));
     }
@@ -57,10 +58,10 @@ pub fn safety(plan: &Plan) -> String {
     let loses = !plan.losses.is_empty() || plan.forces.iter().any(|force| force == DATA_LOSS);
     let live = match () {
         () if loses => "data would be LOST, see below".to_owned(),
-        () if least < now => format!("live copies drop from {now} to {least} somewhere"),
+        () if least < now => format!("minimum live copies drop from {now} to {least}"),
         () => "live copies never drop".to_owned(),
     };
-    // Copies span at most `spread` zones, however many there are.
+    // Copies span at most `spread` zones, even if the cluster has more.
     let zones = |zone: fn(&PlanNode) -> &String| {
         let zones: BTreeSet<&String> = plan.nodes.iter().map(zone).collect();
         zones.into_iter().filter(|zone| !zone.is_empty()).take(plan.spread as usize).count()
@@ -88,18 +89,18 @@ pub fn losses(plan: &Plan) -> Vec<String> {
         let mut parts = Vec::new();
         if loss.partitions > 0 {
             let count = counted(u64::from(loss.partitions), "partition");
-            parts.push(format!("{count} of which no live copy is left"));
+            parts.push(format!("{count} with no live copy left"));
         }
         if loss.thin > 0 {
             let count = counted(u64::from(loss.thin), "partition");
-            parts.push(format!("{count} of which it alone may have the latest writes"));
+            parts.push(format!("{count} whose latest writes may exist only on that node"));
         }
         format!("lost with {node} in {keyspace}: {}", parts.join(", "))
     };
     plan.losses.iter().map(line).collect()
 }
 
-/// Returns the nodes of a plan, those whose number of copies changes most first.
+/// Returns the nodes of a plan, sorted by the change in their number of copies, largest first.
 pub fn nodes_by_change(plan: &Plan) -> Vec<&PlanNode> {
     let mut nodes: Vec<&PlanNode> = plan.nodes.iter().collect();
     sort::by_key(&mut nodes, |node| Reverse(node.copies.abs_diff(node.copies_after)));

@@ -1,5 +1,5 @@
-//! The part of the config file that kvctl and kvtop share: how clusters are reached. Each leaves alone
-//! what it does not know.
+//! Connection profiles: the part of the configuration file that kvctl and kvtop share. Each tool
+//! ignores keys that it does not know.
 
 use crate::tls::ClientFiles;
 use serde::Deserialize;
@@ -7,62 +7,66 @@ use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-/// Ways to clusters, by name, and what goes for all of them.
+/// The named connection profiles and their shared defaults.
 #[derive(Clone, Debug, Default, Deserialize)]
 pub struct Profiles {
-    /// The one that is used unless another is asked for.
+    /// The name of the default profile.
     pub profile: Option<String>,
-    /// What goes for all that do not say otherwise.
+    /// Settings that apply unless a profile overrides them.
     #[serde(flatten)]
     pub defaults: Profile,
-    /// By name.
+    /// The profiles, by name.
     #[serde(default)]
     pub profiles: BTreeMap<String, Profile>,
 }
 
-/// A way to one cluster.
+/// The connection settings for one cluster.
 #[derive(Clone, Debug, Default, Deserialize)]
 pub struct Profile {
-    /// Its nodes, `host:port`.
+    /// The node addresses, as `host:port`.
     pub endpoints: Option<Vec<String>>,
-    /// Start of the id of the only cluster it is for.
+    /// A prefix of the expected cluster ID. The profile is valid only for that cluster.
     pub cluster_id: Option<String>,
-    /// Keyspace of commands that name none.
+    /// The default keyspace for commands.
     pub keyspace: Option<String>,
-    /// What secures it.
+    /// The TLS files.
     #[serde(default)]
     pub tls: TlsPaths,
 }
 
-/// Files as a profile names them; relative to the file it stands in.
+/// The TLS file paths in a profile. Relative paths are resolved against the configuration file's
+/// directory.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TlsPaths {
-    /// Who signed the nodes' certificates.
+    /// The CA bundle for verifying node certificates.
     pub ca: Option<PathBuf>,
-    /// The client's certificate.
+    /// The client certificate.
     pub cert: Option<PathBuf>,
-    /// Its key.
+    /// The private key of the client certificate.
     pub key: Option<PathBuf>,
 }
 
 impl Profiles {
-    /// The profile of this name; with none, the usual one, if there is one.
+    /// Returns the profile with the given name. Without a name, returns the default profile, or an
+    /// empty one if there is no default.
     ///
     /// # Errors
-    /// In words, if there is none of that name.
+    ///
+    /// Returns a message if the profile does not exist.
     pub fn get(&self, wanted: Option<&str>) -> Result<Profile, String> {
         let Some(name) = wanted.or(self.profile.as_deref()) else {
             return Ok(Profile::default());
         };
         self.profiles.get(name).cloned().ok_or_else(|| {
             let known: Vec<&str> = self.profiles.keys().map(String::as_str).collect();
-            format!("there is no profile {name}; the config file has: {}", known.join(", "))
+            format!("unknown profile {name}; the config file defines: {}", known.join(", "))
         })
     }
 }
 
-/// What secures connections: flags, else environment (`KVCTL_TLS_CA`, …), else profile, else file.
+/// Resolves the TLS files. In order of precedence: flags, environment (`KVCTL_TLS_CA`, …), the
+/// profile, and the file's defaults.
 pub fn tls_files(
     flags: ClientFiles,
     env: impl Fn(&str) -> Option<String>,
@@ -82,8 +86,9 @@ pub fn tls_files(
     }
 }
 
-/// Where the config file is, and whether it must be there: `KVCTL_CONFIG`, which must, else
-/// `kvctl/config.toml` in the directory for configuration.
+/// Returns the path of the configuration file and whether it must exist. A path in `KVCTL_CONFIG`
+/// must exist. The fallback, `kvctl/config.toml` in the user's configuration directory, is
+/// optional.
 pub fn config_path(env: impl Fn(&str) -> Option<String>) -> Option<(PathBuf, bool)> {
     if let Some(named) = env("KVCTL_CONFIG") {
         return Some((named.into(), true));
@@ -93,10 +98,12 @@ pub fn config_path(env: impl Fn(&str) -> Option<String>) -> Option<(PathBuf, boo
     Some((base.join("kvctl").join("config.toml"), false))
 }
 
-/// The text of the config file; empty if there is none and need not be.
+/// Reads the configuration file. Returns an empty string if the file is optional and does not
+/// exist.
 ///
 /// # Errors
-/// The system's words, if it cannot be read.
+///
+/// Returns the I/O error message if the file cannot be read.
 pub fn read_config(path: &Path, must_exist: bool) -> Result<String, String> {
     match std::fs::read_to_string(path) {
         Err(error) if error.kind() == ErrorKind::NotFound && !must_exist => Ok(String::new()),
@@ -104,7 +111,7 @@ pub fn read_config(path: &Path, must_exist: bool) -> Result<String, String> {
     }
 }
 
-/// `host:port`, with the port every node has unless it is told otherwise.
+/// Appends the default port to an endpoint that has none.
 pub fn with_port(endpoint: &str) -> String {
     let endpoint = endpoint.trim();
     let bare_v6 = endpoint.starts_with('[') && endpoint.ends_with(']');

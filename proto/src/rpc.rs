@@ -112,7 +112,8 @@ pub(crate) fn send(
     })
 }
 
-/// A named type, because the compiler cannot prove `Send` for a future that holds a bare `dyn`.
+/// A type-erased request. It is a named type because the compiler cannot prove `Send` for a future
+/// that holds a bare `dyn`.
 struct Erased(Box<dyn Request>);
 
 struct ErasedCodec;

@@ -2,13 +2,13 @@
 
 use std::borrow::Cow;
 
-/// Programs whose commands are told.
+/// The programs whose command lines [`is_command`] recognizes.
 const PROGRAMS: [&str; 3] = ["kvctl ", "kvd ", "kvtop "];
 
-/// Makes a cluster. Its name and its nodes are known only to whoever makes it.
+/// The command that creates a cluster, with placeholders for the cluster name and nodes.
 pub const INIT: &str = "kvctl cluster init --name NAME NODE=HOST:PORT";
 
-/// Whether a line of advice is a command; any other says in words what to do.
+/// Returns whether a line of advice is a runnable command rather than prose.
 pub fn is_command(line: &str) -> bool {
     let last = line.rsplit(" | ").next().unwrap_or(line);
     PROGRAMS.iter().any(|program| last.starts_with(program))
@@ -30,7 +30,8 @@ pub fn quoted(word: &str) -> String {
 /// Splits a line into words, honouring quotes and backslashes. No other character is special.
 ///
 /// # Errors
-/// A message if a quote is unclosed or the line ends with a backslash.
+///
+/// Returns a message if a quote is unclosed or the line ends with a backslash.
 pub fn split(line: &str) -> Result<Vec<String>, String> {
     if line.contains('\0') {
         return Err("the line contains a NUL character".to_owned());

@@ -1,5 +1,5 @@
-//! What secures connections: certificates and keys from PEM files, the client's side of TLS, and
-//! what went wrong with it in words. The same for clients and for nodes, which are each other's.
+//! TLS support: loading PEM certificates and keys, client configuration, and readable error
+//! messages. Nodes use this module too, because they are clients of each other.
 
 use std::fmt;
 use std::io;
@@ -14,39 +14,40 @@ use tokio_rustls::rustls::{
 };
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
-/// Every node's certificate has this name beside those of its hosts: only who shows it is taken for
-/// a node, and nodes move between addresses without new certificates.
+/// The name that every node certificate must include, in addition to its host names. Only a peer
+/// that presents this name is accepted as a node, and nodes can change addresses without new
+/// certificates.
 pub const NODE_NAME: &str = "node.kvd.internal";
 
-/// Protocols that are spoken inside.
+/// The ALPN protocol identifier for HTTP/2.
 pub const ALPN: &[u8] = b"h2";
 
-/// Why there is no TLS.
+/// An error in the TLS configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
     /// A file cannot be read.
-    #[error("{0} cannot be read: {1}")]
+    #[error("cannot read {0}: {1}")]
     Read(PathBuf, io::Error),
-    /// A file is not what it should be.
+    /// A file has invalid contents.
     #[error("{0} {1}")]
     Content(PathBuf, String),
-    /// One setting asks for another.
+    /// A setting requires another setting that is missing.
     #[error("{0}")]
     Combination(&'static str),
 }
 
-/// The files of a client.
+/// The paths of a client's TLS files.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ClientFiles {
-    /// Who signed the nodes' certificates. Turns TLS on.
+    /// The CA bundle for verifying node certificates. Setting it enables TLS.
     pub ca: Option<PathBuf>,
-    /// The client's own certificate, and those between it and the CA.
+    /// The client certificate, including any intermediates.
     pub cert: Option<PathBuf>,
-    /// Its key.
+    /// The private key of the client certificate.
     pub key: Option<PathBuf>,
 }
 
-/// The client's side of TLS.
+/// A client-side TLS configuration.
 #[derive(Clone)]
 pub struct ClientTls {
     config: Arc<ClientConfig>,
@@ -60,16 +61,18 @@ impl fmt::Debug for ClientTls {
 }
 
 impl ClientTls {
-    /// Reads the files; nothing if none is given.
+    /// Loads the TLS files. Returns `None` if no file is set.
     ///
     /// # Errors
-    /// Which file, and what is wrong with it.
+    ///
+    /// Fails if a file is unreadable or invalid, or if a required file is not set.
     pub fn load(files: &ClientFiles) -> Result<Option<Self>, TlsError> {
         let Some(ca) = &files.ca else {
             return match files.cert.as_ref().or(files.key.as_ref()) {
                 None => Ok(None),
                 Some(_) => Err(TlsError::Combination(
-                    "a client certificate is shown over TLS alone: give the CA that signed the nodes' certificates too",
+                    "a client certificate requires TLS: also specify the CA that signed the node \
+                     certificates",
                 )),
             };
         };
@@ -77,7 +80,7 @@ impl ClientTls {
             (None, None) => None,
             (Some(cert), Some(key)) => Some((certificates(cert)?, key_for(key, cert)?)),
             _ => {
-                return Err(TlsError::Combination("a certificate and its key go together"));
+                return Err(TlsError::Combination("a client certificate and its key must be specified together"));
             }
         };
         let config = client_config(roots(ca)?, own);
@@ -87,7 +90,8 @@ impl ClientTls {
         Ok(Some(Self::new(config, None)))
     }
 
-    /// With this configuration. The server must be `name`; none: the host that is connected to.
+    /// Wraps a rustls configuration. The server's certificate must be valid for `name`, or for the
+    /// host being connected to if `name` is `None`.
     pub fn new(config: ClientConfig, name: Option<ServerName<'static>>) -> Self {
         Self { config: Arc::new(config), name }
     }
@@ -101,10 +105,12 @@ impl ClientTls {
     }
 }
 
-/// Trusts `roots`, and shows `own` to who asks.
+/// Builds a client configuration that trusts `roots` and presents the certificate in `own` if the
+/// server requests one.
 ///
 /// # Errors
-/// What is wrong with the certificate and key.
+///
+/// Returns a message if the certificate and key are unusable.
 pub fn client_config(
     roots: RootCertStore,
     own: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
@@ -123,59 +129,63 @@ pub fn client_config(
     Ok(config)
 }
 
-/// The one implementation of the algorithms.
+/// Returns the cryptography provider used for all TLS connections.
 pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
-/// What is wrong with a certificate and a key together.
+/// Describes an error in a certificate and key pair. The text is worded to follow the certificate's
+/// path.
 pub fn mismatch(error: &Error) -> String {
     match error {
-        Error::InconsistentKeys(_) => "is not the certificate of the key given with it".into(),
+        Error::InconsistentKeys(_) => "does not match the private key".into(),
         other => format!("cannot be used: {other}"),
     }
 }
 
-/// The certificates of a PEM file, the first of them that of its owner.
+/// Reads the certificates in a PEM file. In a chain, the leaf certificate comes first.
 ///
 /// # Errors
-/// If it cannot be read or has none.
+///
+/// Fails if the file cannot be read or contains no certificate.
 pub fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let text = read(file)?;
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
     match found {
         Ok(found) if !found.is_empty() => Ok(found),
-        Ok(_) => Err(TlsError::Content(file.to_owned(), "has no certificate in PEM form".into())),
-        Err(error) => Err(TlsError::Content(file.to_owned(), format!("is not PEM: {error}"))),
+        Ok(_) => Err(TlsError::Content(file.to_owned(), "contains no PEM certificate".into())),
+        Err(error) => Err(TlsError::Content(file.to_owned(), format!("is not valid PEM: {error}"))),
     }
 }
 
-/// The private key of a PEM file. `cert` is for words alone.
+/// Reads the private key in a PEM file. `cert` is used only in error messages.
 ///
 /// # Errors
-/// If it cannot be read or has none.
+///
+/// Fails if the file cannot be read or contains no private key.
 pub fn key_for(file: &Path, cert: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     let text = read(file)?;
     PrivateKeyDer::from_pem_slice(&text).map_err(|error| {
         let why = match error {
             pem::Error::NoItemsFound => {
-                format!("has no private key in PEM form; it should have that of {}", cert.display())
+                format!("contains no PEM private key; expected the key for {}", cert.display())
             }
-            other => format!("is not PEM: {other}"),
+            other => format!("is not valid PEM: {other}"),
         };
         TlsError::Content(file.to_owned(), why)
     })
 }
 
-/// The CAs of a PEM file.
+/// Reads the trusted CA certificates in a PEM file.
 ///
 /// # Errors
-/// If it cannot be read, has none, or one that is no CA.
+///
+/// Fails if the file cannot be read, contains no certificate, or contains an invalid one.
 pub fn roots(file: &Path) -> Result<RootCertStore, TlsError> {
     let mut roots = RootCertStore::empty();
     for certificate in certificates(file)? {
         roots.add(certificate).map_err(|error| {
-            TlsError::Content(file.to_owned(), format!("has what is no CA's certificate: {error}"))
+            TlsError::Content(file.to_owned(), format!("contains an invalid CA certificate: {error}"))
         })?;
     }
     Ok(roots)
@@ -185,33 +195,35 @@ fn read(file: &Path) -> Result<Vec<u8>, TlsError> {
     std::fs::read(file).map_err(|error| TlsError::Read(file.to_owned(), error))
 }
 
-/// What people want to know of a certificate.
+/// A summary of a certificate's fields.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Facts {
-    /// Who it is for: its common name, or else the first of its other names.
+    /// The subject's common name, or its first alternative name if it has no common name.
     pub name: String,
-    /// All names and addresses it is good for.
+    /// The DNS names and IP addresses that the certificate is valid for.
     pub names: Vec<String>,
-    /// Who signed it.
+    /// The issuer's name.
     pub issuer: String,
-    /// From then on it is good, Unix seconds.
+    /// Start of the validity period, in Unix seconds.
     pub not_before: i64,
-    /// Until then, Unix seconds.
+    /// End of the validity period, in Unix seconds.
     pub not_after: i64,
-    /// Of clientAuth and serverAuth, what its extendedKeyUsage rules out.
+    /// The purposes among clientAuth and serverAuth that the extendedKeyUsage extension does not
+    /// allow.
     pub ruled_out: Vec<&'static str>,
-    /// It is a CA's.
+    /// Whether this is a CA certificate.
     pub is_ca: bool,
 }
 
 impl Facts {
-    /// Reads a certificate.
+    /// Parses a DER-encoded certificate.
     ///
     /// # Errors
-    /// If it is damaged.
+    ///
+    /// Returns a message if the certificate is malformed.
     pub fn of(certificate: &[u8]) -> Result<Self, String> {
         let (_, parsed) = X509Certificate::from_der(certificate)
-            .map_err(|error| format!("is a damaged certificate: {error}"))?;
+            .map_err(|error| format!("is a malformed certificate: {error}"))?;
         let others = parsed.subject_alternative_name().ok().flatten();
         let others = others.iter().flat_map(|others| &others.value.general_names);
         let names: Vec<String> = others.filter_map(name_of).collect();
@@ -238,7 +250,7 @@ impl Facts {
         })
     }
 
-    /// Whether it is a node's.
+    /// Returns whether this is a node certificate, which includes [`NODE_NAME`].
     pub fn is_node(&self) -> bool {
         self.names.iter().any(|name| name == NODE_NAME)
     }
@@ -256,19 +268,19 @@ fn name_of(name: &GeneralName<'_>) -> Option<String> {
     }
 }
 
-/// What went wrong with a connection, said of the other side: the words can follow its address.
+/// Describes a connection error. The text is worded to follow the remote address.
 pub fn words(error: &io::Error) -> String {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>());
     match inner {
         Some(error) => of_tls(error),
         None if error.kind() == io::ErrorKind::UnexpectedEof => {
-            "closed the connection before TLS was agreed on".into()
+            "closed the connection during the TLS handshake".into()
         }
         None => crate::client::root_cause(error),
     }
 }
 
-/// Whether it is what secures the connection that went wrong, and not the connection.
+/// Returns whether an I/O error was caused by TLS rather than by the underlying connection.
 pub fn is_of_tls(error: &io::Error) -> bool {
     error.get_ref().is_some_and(|inner| inner.is::<Error>())
 }
@@ -278,14 +290,14 @@ fn of_tls(error: &Error) -> String {
     match error {
         Error::InvalidCertificate(bad) => match bad {
             Bad::Expired | Bad::ExpiredContext { .. } => {
-                format!("shows a certificate that has expired{}", when(bad))
+                format!("presented a certificate that expired{}", when(bad))
             }
             Bad::NotValidYet | Bad::NotValidYetContext { .. } => {
-                format!("shows a certificate that is not valid yet{}", when(bad))
+                format!("presented a certificate that is not valid yet{}", when(bad))
             }
-            Bad::UnknownIssuer => "shows a certificate that no CA trusted here has signed".into(),
-            Bad::BadSignature => "shows a certificate whose signature is wrong".into(),
-            Bad::NotValidForName => "shows a certificate for another name".into(),
+            Bad::UnknownIssuer => "presented a certificate that is not signed by a trusted CA".into(),
+            Bad::BadSignature => "presented a certificate with an invalid signature".into(),
+            Bad::NotValidForName => "presented a certificate for a different name".into(),
             Bad::NotValidForNameContext { expected, presented } => {
                 // rustls writes `DnsName("x")`.
                 let names: Vec<&str> = presented
@@ -293,46 +305,46 @@ fn of_tls(error: &Error) -> String {
                     .map(|name| name.split('"').nth(1).unwrap_or(name.as_str()))
                     .filter(|name| *name != NODE_NAME)
                     .collect();
-                let names = if names.is_empty() { "nothing".into() } else { names.join(", ") };
+                let names = if names.is_empty() { "no host name".into() } else { names.join(", ") };
                 match expected.to_str() {
                     expected if expected == NODE_NAME => {
-                        format!("shows a certificate for {names}, which is no node's")
+                        format!("presented a certificate for {names}, which is not a node certificate")
                     }
-                    expected => format!("shows a certificate for {names}, not for {expected}"),
+                    expected => format!("presented a certificate for {names}, not for {expected}"),
                 }
             }
             Bad::InvalidPurpose | Bad::InvalidPurposeContext { .. } => {
-                "shows a certificate whose extendedKeyUsage is for something else".into()
+                "presented a certificate whose extendedKeyUsage does not allow this use".into()
             }
-            other => format!("shows a certificate that cannot be accepted: {other}"),
+            other => format!("presented an invalid certificate: {other}"),
         },
         Error::AlertReceived(alert) => match alert {
-            AlertDescription::CertificateRequired => "wants a client certificate".into(),
+            AlertDescription::CertificateRequired => "requires a client certificate".into(),
             AlertDescription::UnknownCA => {
-                "refuses this side's certificate: signed by no CA it trusts".into()
+                "rejected our certificate: it is not signed by a CA that the peer trusts".into()
             }
             AlertDescription::CertificateExpired => {
-                "refuses this side's certificate: it has expired, or is not valid yet".into()
+                "rejected our certificate: it has expired or is not valid yet".into()
             }
             AlertDescription::UnsupportedCertificate => {
-                "refuses this side's certificate: its extendedKeyUsage is for something else".into()
+                "rejected our certificate: its extendedKeyUsage does not allow this use".into()
             }
             AlertDescription::BadCertificate
             | AlertDescription::CertificateRevoked
             | AlertDescription::CertificateUnknown
-            | AlertDescription::AccessDenied => "refuses this side's certificate".into(),
-            AlertDescription::ProtocolVersion => "speaks no version of TLS known here".into(),
-            other => format!("refused the connection: {other:?}"),
+            | AlertDescription::AccessDenied => "rejected our certificate".into(),
+            AlertDescription::ProtocolVersion => "has no TLS version in common with us".into(),
+            other => format!("rejected the connection with TLS alert {other:?}"),
         },
-        // What is spoken is no TLS.
+        // The peer sent data that is not a TLS record.
         Error::InvalidMessage(
             InvalidMessage::InvalidContentType | InvalidMessage::UnknownProtocolVersion,
-        ) => "speaks no TLS".into(),
-        Error::NoCertificatesPresented => "shows no certificate".into(),
+        ) => "does not use TLS".into(),
+        Error::NoCertificatesPresented => "presented no certificate".into(),
         Error::PeerIncompatible(PeerIncompatible::NoCertificateRequestSignatureSchemesInCommon) => {
-            "wants a certificate of another kind".into()
+            "requires a certificate with a different signature scheme".into()
         }
-        other => format!("cannot agree on TLS: {other}"),
+        other => format!("failed the TLS handshake: {other}"),
     }
 }
 
@@ -344,13 +356,13 @@ fn when(bad: &CertificateError) -> String {
         }
         CertificateError::NotValidYetContext { time, not_before } => {
             let ahead = not_before.as_secs().saturating_sub(time.as_secs());
-            format!(": by the clock here it will be in {}", span(ahead))
+            format!(": by the local clock, it becomes valid in {}", span(ahead))
         }
         _ => String::new(),
     }
 }
 
-/// Seconds as people say them.
+/// Formats a number of seconds in a suitable unit: `5 s`, `10 min`, `24 h`, `10 days`.
 pub fn span(seconds: u64) -> String {
     match seconds {
         0..120 => format!("{seconds} s"),
@@ -377,15 +389,15 @@ mod tests {
         let wrong = CertificateError::NotValidForNameContext { expected, presented };
         assert_eq!(
             of(Error::InvalidCertificate(wrong)),
-            "shows a certificate for db2.example.net, not for db1.example.net"
+            "presented a certificate for db2.example.net, not for db1.example.net"
         );
         let node = ServerName::try_from(NODE_NAME).unwrap();
         let presented = vec!["DnsName(\"app\")".to_owned()];
         let wrong = CertificateError::NotValidForNameContext { expected: node, presented };
-        assert!(of(Error::InvalidCertificate(wrong)).ends_with("for app, which is no node's"));
+        assert!(of(Error::InvalidCertificate(wrong)).ends_with("for app, which is not a node certificate"));
         let alert = Error::AlertReceived(AlertDescription::CertificateRequired);
-        assert_eq!(of(alert), "wants a client certificate");
-        assert_eq!(of(Error::InvalidMessage(InvalidMessage::InvalidContentType)), "speaks no TLS");
+        assert_eq!(of(alert), "requires a client certificate");
+        assert_eq!(of(Error::InvalidMessage(InvalidMessage::InvalidContentType)), "does not use TLS");
         assert_eq!(
             [span(5), span(600), span(86_400), span(864_000)],
             ["5 s", "10 min", "24 h", "10 days"]
@@ -401,9 +413,9 @@ mod tests {
             key: None,
         };
         let refused = |files| ClientTls::load(&files).unwrap_err().to_string();
-        assert!(refused(only(None, Some("c.pem"))).contains("give the CA"));
-        assert!(refused(only(Some("ca.pem"), Some("c.pem"))).contains("go together"));
-        assert!(refused(only(Some("/nonexistent"), None)).contains("cannot be read"));
-        assert!(refused(only(Some("Cargo.toml"), None)).contains("no certificate in PEM form"));
+        assert!(refused(only(None, Some("c.pem"))).contains("specify the CA"));
+        assert!(refused(only(Some("ca.pem"), Some("c.pem"))).contains("must be specified together"));
+        assert!(refused(only(Some("/nonexistent"), None)).contains("cannot read"));
+        assert!(refused(only(Some("Cargo.toml"), None)).contains("contains no PEM certificate"));
     }
 }

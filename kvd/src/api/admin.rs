@@ -1,4 +1,4 @@
-//! What operators call, through kvctl and kvtop.
+//! The admin gRPC service, which kvctl and kvtop call.
 
 use super::caller::{check, check_admin, check_known, check_known_to, session};
 use super::daemon::Daemon;
@@ -43,25 +43,27 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-/// Serves `kvd.v1.Admin`.
+/// Implementation of the `kvd.v1.Admin` gRPC service.
 pub struct AdminService {
     daemon: Arc<Daemon>,
     watches: Arc<Semaphore>,
 }
 
-/// Watches of the cluster at once, at most. One more is refused.
+/// Maximum number of concurrent cluster watch streams. Further watch requests are rejected.
 const WATCHES_MAX: usize = 256;
 
 impl AdminService {
-    /// That of a node.
+    /// Creates the admin service for a node.
     pub fn new(daemon: Arc<Daemon>) -> Self {
         Self { daemon, watches: Arc::new(Semaphore::new(WATCHES_MAX)) }
     }
 
-    /// What changes something is for admins, and goes into the audit log, refused or not. `on` is what
-    /// it is about, `made` what came of it.
+    /// Runs a mutating admin request, which requires admin rights, and records it in the audit log
+    /// even if it is rejected. `target` names the object of the request, and `describe_result`
+    /// summarizes the reply for the log.
     ///
-    /// In a task of its own: what was begun is seen through and noted, though who asked may be gone.
+    /// The request runs in its own task, so it completes and is logged even if the client
+    /// disconnects.
     async fn act<T, R, F>(
         &self,
         request: Request<T>,
@@ -88,10 +90,10 @@ impl AdminService {
                 Err(_) => on,
             };
             let name = session.as_ref().and_then(|session| session.name());
-            // Strangers are refused by the thousand, and fill no log.
+            // Rejections of unknown clients are not logged, because they could flood the audit log.
             if outcome.is_ok() || node.security.access.load().knows(name) {
                 let heard = outcome.as_ref().map(|_| ());
-                // It waits for a disk.
+                // Writing the audit log blocks on disk I/O.
                 tokio::task::block_in_place(|| {
                     let from = session.as_ref().map(|session| session.from);
                     node.security.audit.add(Caller { name, from }, &what, on.trim(), heard);
@@ -102,7 +104,8 @@ impl AdminService {
         work.await.unwrap_or_else(|_| Err(proto::error::status(&errors::stopped_midway())))
     }
 
-    /// The same of what is looked at, or changed if `acts`.
+    /// Runs the request through [`Self::run_audited`] if `is_mutation` is set. Otherwise runs it as
+    /// a read-only request, which any known client may make.
     async fn act_if<T, R, F>(
         &self,
         acts: bool,
@@ -159,7 +162,7 @@ impl Admin for AdminService {
     ) -> Result<Response<Self::WatchClusterStream>, Status> {
         check_known(&self.daemon.node, &request)?;
         let Ok(place) = Arc::clone(&self.watches).try_acquire_owned() else {
-            let many = errors::overloaded("as many watch it as may");
+            let many = errors::overloaded("too many open cluster watch streams");
             return Err(proto::error::status(&errors::of_a_read(many)));
         };
         let session = session(request.extensions()).cloned();
@@ -168,7 +171,8 @@ impl Admin for AdminService {
             0 => 1000,
             ms => ms.clamp(250, 60_000),
         };
-        // One view ahead at most: a slow reader gets the next one late, not a queue of old ones.
+        // Buffer at most one view, so that a slow client gets the next view late instead of a
+        // backlog of stale ones.
         let (views, stream) = mpsc::channel(1);
         let node = Arc::clone(&self.daemon.node);
         let every = Duration::from_millis(interval.into());
@@ -252,7 +256,7 @@ impl Admin for AdminService {
         let failed = |reply: &CertsReply| {
             let failed = reply.nodes.iter().filter(|view| !view.error.is_empty());
             let failed: Vec<String> =
-                failed.map(|view| format!("not on {}: {}", view.node, view.error)).collect();
+                failed.map(|view| format!("failed on {}: {}", view.node, view.error)).collect();
             failed.join("; ")
         };
         self.act(request, "reload certs", on, act, failed).await
@@ -346,7 +350,7 @@ impl Admin for AdminService {
     }
 }
 
-/// Without the keys of keyspaces that who asks may not read.
+/// Removes hot keys from the view if the caller may not read their keyspace.
 fn for_eyes_of(node: &Node, session: Option<&Arc<Session>>, mut view: ClusterView) -> ClusterView {
     let (access, name) = (node.security.access.load(), session.and_then(|session| session.name()));
     let stats = view.nodes.iter_mut().filter_map(|node| node.stats.as_mut());
@@ -367,17 +371,17 @@ async fn watch(
     loop {
         tokio::select! {
             _ = tick.tick() => {}
-            () = views.closed() => return, // the reader left, and somebody may wait for its place
+            () = views.closed() => return, // the client disconnected; release its permit promptly
         }
-        // Its right may have been withdrawn since.
+        // The client's access may have been revoked since the stream was opened.
         if let Err(refused) = check_known_to(&node, session.as_deref()) {
-            let _ = views.send(Err(refused)).await; // the reader may have left
+            let _ = views.send(Err(refused)).await; // the client may have disconnected
             return;
         }
         let view = for_eyes_of(&node, session.as_ref(), view::cluster_view(&node, seen));
         seen = view.events.last().map_or(seen, |event| event.seq);
         if views.send(Ok(view)).await.is_err() {
-            return; // the reader left
+            return; // the client disconnected
         }
     }
 }
@@ -434,7 +438,7 @@ async fn copy_on(
     Ok(copy_reply(name, &copy.object, values))
 }
 
-/// What the caller is told; `values` are those of all the copy's siblings.
+/// Builds the reply for one replica's copy of a key. `values` holds the values of all its siblings.
 fn copy_reply(node: String, copy: &Object, values: Vec<Bytes>) -> ReadCopyReply {
     let copies = copy.siblings().iter().zip(values).map(|((dot, record), value)| Copy {
         dot: Some(wire_dot(*dot)),

@@ -1,4 +1,4 @@
-//! Who makes a request, and what that one may do.
+//! Identifies the client that sent a request and checks its access rights.
 
 use kvd_cluster::node::Node;
 use kvd_net::access::Right;
@@ -7,7 +7,7 @@ use kvd_net::listener::session::Session;
 use std::sync::Arc;
 use tonic::{Extensions, Request, Status};
 
-/// The session a request came by, which is among what came with it.
+/// Returns the client session stored in a request's extensions.
 pub(super) fn session(from: &Extensions) -> Option<&Arc<Session>> {
     from.get::<Arc<Session>>()
 }
@@ -20,7 +20,7 @@ fn refused(failure: Failure) -> Status {
     proto::error::status(&failure)
 }
 
-/// Refuses a request in a keyspace that its sender may not make.
+/// Checks that the client has `right` on `keyspace`.
 pub(super) fn check<T>(
     node: &Node,
     request: &Request<T>,
@@ -30,7 +30,7 @@ pub(super) fn check<T>(
     node.security.access.load().check(name(request), right, keyspace).map_err(refused)
 }
 
-/// Like [`check`], for an HTTP request.
+/// Checks that the client of an HTTP request has `right` on `keyspace`.
 pub(super) fn check_http(
     node: &Node,
     from: &Extensions,
@@ -41,17 +41,18 @@ pub(super) fn check_http(
     node.security.access.load().check(name, right, keyspace)
 }
 
-/// The same of a change of the cluster.
+/// Checks that the client has admin rights, which are required to modify the cluster.
 pub(super) fn check_admin<T>(node: &Node, request: &Request<T>) -> Result<(), Status> {
     node.security.access.load().check_admin(name(request)).map_err(refused)
 }
 
-/// The same of a look at the cluster.
+/// Checks that the client is known to the access list, which is required to view cluster status.
 pub(super) fn check_known<T>(node: &Node, request: &Request<T>) -> Result<(), Status> {
     check_known_to(node, session(request.extensions()).map(|session| &**session))
 }
 
-/// The same of what goes on for a while, as long as it does.
+/// Checks that the session's client is known to the access list. Long-lived streams repeat this
+/// check while they are open.
 pub(super) fn check_known_to(node: &Node, session: Option<&Session>) -> Result<(), Status> {
     let name = session.and_then(Session::name);
     node.security.access.load().check_known(name).map_err(refused)

@@ -1,7 +1,8 @@
-//! Client requests, by whichever protocol they came: admitted, given their time, and seen through.
+//! Client request handling shared by gRPC and HTTP: admission control, timeouts and running writes
+//! to completion.
 //!
-//! What carries one out is boxed once: around it are many layers, each of which would be as large again, and the
-//! largest kind of request would set the size of all.
+//! Each request future is boxed once. Otherwise each of the many enclosing layers would embed it,
+//! and the largest request type would determine the future size for all requests.
 
 use super::caller::session;
 use super::daemon::Daemon;
@@ -31,7 +32,7 @@ use tokio::runtime::Handle;
 use tokio::sync::OwnedSemaphorePermit;
 use tonic::Extensions;
 
-/// Every live value of a key. `from`: what came with the request.
+/// Reads all live values of a key.
 pub(super) async fn read(
     daemon: &Daemon,
     from: &Extensions,
@@ -58,7 +59,7 @@ pub(super) fn store(
     })
 }
 
-/// Adds to a number.
+/// Increments a counter.
 pub(super) fn add(
     daemon: &Daemon,
     from: Extensions,
@@ -73,7 +74,7 @@ pub(super) fn add(
     })
 }
 
-/// Gives a value another time to live.
+/// Changes the TTL of a value.
 pub(super) fn touch(
     daemon: &Daemon,
     from: Extensions,
@@ -88,7 +89,7 @@ pub(super) fn touch(
     })
 }
 
-/// Every live value of many keys.
+/// Reads all live values of a batch of keys.
 pub(super) async fn read_many(
     daemon: &Daemon,
     from: &Extensions,
@@ -115,7 +116,7 @@ pub(super) async fn read_many(
     outcome
 }
 
-/// Stores many values.
+/// Stores a batch of values.
 pub(super) async fn store_many(
     daemon: &Daemon,
     from: Extensions,
@@ -154,7 +155,7 @@ pub(super) async fn store_many(
     .await
 }
 
-/// Leaves a tombstone.
+/// Deletes a key by writing a tombstone.
 pub(super) fn remove(
     daemon: &Daemon,
     from: Extensions,
@@ -169,7 +170,7 @@ pub(super) fn remove(
     })
 }
 
-/// A page of a keyspace.
+/// Returns one page of a keyspace scan.
 pub(super) async fn list(
     daemon: &Daemon,
     from: &Extensions,
@@ -181,13 +182,13 @@ pub(super) async fn list(
     counted.ended(daemon.scans.scan(request, place.admitted.since).await)
 }
 
-/// Counts a request for a key, or for those that begin so.
+/// Records an access to a key or key prefix for hot-key tracking.
 fn note(node: &Node, keyspace: &str, key: &Bytes) {
     panics::inject("coordinator", key);
     hot::note(|| Some((node.cluster().ok()?.keyspace(keyspace).ok()?.id(), key.clone())));
 }
 
-/// A request that is no batch, to be counted by how it ends.
+/// Records the outcome and latency of one non-batch request in the request statistics.
 struct Counted<'a> {
     node: &'a Node,
     kind: Kind,
@@ -200,7 +201,7 @@ impl<'a> Counted<'a> {
         Self { node, kind, keyspace: keyspace.to_owned(), began: clock::now() }
     }
 
-    /// Its place; one that is refused has ended.
+    /// Admits the request. If the request is rejected, records the rejection as its outcome.
     async fn admit(&self, from: &Extensions, key: &Bytes) -> Result<Place<'a>, Failure> {
         let right = match self.kind {
             Kind::Get | Kind::Scan => Right::Read,
@@ -219,21 +220,21 @@ impl<'a> Counted<'a> {
     }
 }
 
-/// What a request holds while it is worked on.
+/// The permits and memory lease that a request holds while it is in flight.
 struct Place<'a> {
     admitted: Admitted<'a>,
     _turn: Option<OwnedSemaphorePermit>,
     _memory: Option<Arc<Lease>>,
 }
 
-/// Refuses what its sender may not do.
+/// Checks that the client has `right` on `keyspace`.
 fn may(node: &Node, from: &Extensions, right: Right, keyspace: &str) -> Result<(), Failure> {
     let name = session(from).and_then(|session| session.name());
     node.security.access.load().check(name, right, keyspace)
 }
 
-/// Refuses what its sender may not do, and what is too much. The rest waits a little, if it must, for
-/// what came before it by the same connection.
+/// Checks the client's rights and applies admission control. An admitted request may then wait
+/// briefly behind earlier requests on the same connection.
 async fn admit<'a>(
     node: &'a Node,
     from: &Extensions,
@@ -256,11 +257,13 @@ async fn admit<'a>(
     Ok(Place { admitted, _turn: turn, _memory: memory })
 }
 
-/// A write, which the transport drops when the client gives up: one that was begun is to be on all replicas, or
-/// kept for those that missed it. So it then goes on, in a task of its own.
+/// A write future that continues in a background task if it is dropped before completion.
+///
+/// The transport drops a request when the client cancels it, but a write that has started must
+/// reach every replica or be stored as a hint for those that missed it.
 struct SeenThrough<T: 'static>(Option<BoxFuture<'static, T>>);
 
-/// Sees `write` through whoever waits for it.
+/// Wraps `write` so that it runs to completion even if the caller drops the returned future.
 fn see_through<T: 'static>(
     write: impl Future<Output = Result<T, Failure>> + Send + 'static,
 ) -> SeenThrough<Result<T, Failure>> {
@@ -273,7 +276,7 @@ impl<T: 'static> Future for SeenThrough<T> {
     type Output = T;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
-        let write = self.0.as_mut().expect("it is not polled after its end");
+        let write = self.0.as_mut().expect("write future polled after completion");
         let outcome = std::task::ready!(write.as_mut().poll(context));
         self.0 = None;
         Poll::Ready(outcome)
@@ -282,7 +285,7 @@ impl<T: 'static> Future for SeenThrough<T> {
 
 impl<T: 'static> Drop for SeenThrough<T> {
     fn drop(&mut self) {
-        // Without a runtime the node has ended.
+        // If there is no runtime, the node has already shut down.
         if let (Some(write), Ok(runtime)) = (self.0.take(), Handle::try_current()) {
             trace::spawn(&runtime, async move { drop(write.await) });
         }

@@ -1,4 +1,4 @@
-//! All that goes on in a node, for whoever asks about it.
+//! The node components that API handlers use.
 
 use kvd_cluster::membership::detector::Detector;
 use kvd_cluster::node::Node;
@@ -11,24 +11,24 @@ use kvd_maintenance::repair::merkle_tree::Tree;
 use kvd_maintenance::repair::scrub::Scrub;
 use std::sync::Arc;
 
-/// A node and all its parts.
+/// A running node and its subsystems.
 pub struct Daemon {
-    /// The node itself.
+    /// The shared node state.
     pub node: Arc<Node>,
-    /// Its gossip.
+    /// The gossip-based failure detector.
     pub detector: Arc<Detector>,
-    /// Its scans.
+    /// The scan coordinator.
     pub scans: Arc<Scans>,
-    /// Its batches.
+    /// The batch request coordinator.
     pub batches: Arc<Batches>,
-    /// What peers compare with.
+    /// The Merkle tree that peers query during anti-entropy.
     pub tree: Arc<Tree>,
-    /// What it keeps for others.
+    /// The hinted handoff service.
     pub hints: Arc<Hints>,
-    /// Its proving of records.
+    /// The scrubber, which verifies stored records.
     pub scrub: Arc<Scrub>,
-    /// Its removing of tombstones.
+    /// The tombstone collector.
     pub gc: Arc<Gc>,
-    /// What plans are made from: its moves and its repair.
+    /// The planner for cluster changes, which also holds the rebalancing and repair services.
     pub planner: Planner,
 }

@@ -1,4 +1,4 @@
-//! What applications call over gRPC.
+//! The key-value gRPC service, which applications call.
 
 pub(super) mod followed;
 
@@ -12,9 +12,9 @@ use proto::v1::{
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
-/// Serves `kvd.v1.Kv`.
+/// Implementation of the `kvd.v1.Kv` gRPC service.
 pub struct KvService {
-    /// The node it speaks for.
+    /// The node that handles the requests.
     pub daemon: Arc<Daemon>,
 }
 

@@ -1,5 +1,5 @@
-//! What is served, over gRPC and over HTTP. A handler is decode, call, encode: no decision, no loop, no
-//! retry.
+//! The gRPC and HTTP APIs. A handler only decodes the request, calls the implementation and encodes
+//! the response. It contains no routing or retry logic.
 
 mod admin;
 mod caller;

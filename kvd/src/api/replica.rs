@@ -1,4 +1,4 @@
-//! What nodes say to each other.
+//! The replica service, which handles calls from other nodes.
 
 use super::caller::session;
 use super::daemon::Daemon;
@@ -37,9 +37,9 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-/// Serves `kvd.v1.Replica`.
+/// Implementation of the `kvd.v1.Replica` gRPC service.
 pub struct ReplicaService {
-    /// The node it speaks for.
+    /// The node that handles the calls.
     pub daemon: Arc<Daemon>,
 }
 
@@ -96,7 +96,8 @@ impl Answers for Daemon {
         for mut call in calls {
             note(&call, link.is_bulk);
             if let Some(trace) = call.trace.take() {
-                // By itself: what is logged of several calls at once would name the trace of none.
+                // Handle a traced call on its own, because log events for a batch of calls cannot
+                // be attributed to one trace.
                 let work = Box::pin(self.take_one(link, cluster, (stamp, since), call));
                 Box::pin(Trace::of_peer(&trace).begin(work)).await;
                 continue;
@@ -114,7 +115,8 @@ impl Answers for Daemon {
                         }
                     }
                 }
-                // What these hold is large, and is not to be made room for with every read.
+                // Box these large futures so that they do not enlarge the future used for every
+                // read.
                 call => Box::pin(self.take_one(link, cluster, (stamp, since), call)).await,
             }
         }
@@ -151,7 +153,8 @@ impl Daemon {
         link.later_all(calls, Duration::from_millis(patience_ms.into()), part, work).await;
     }
 
-    /// Reads a copy on the spot, if all is well with it.
+    /// Reads the local copy of a key inline. Returns `None` if the read needs the slow path, for
+    /// example because the copy is corrupt.
     fn read_now(
         &self,
         link: &FarEnd,
@@ -189,7 +192,8 @@ impl Daemon {
         link.later_part(id, patience, part, contain(work)).await;
     }
 
-    /// What is quick is answered on the spot; what waits for a disk or a peer gets a task.
+    /// Handles one call. Fast calls are answered inline, and calls that wait for the disk or a peer
+    /// run in their own task.
     async fn take_one(
         &self,
         link: &FarEnd,
@@ -269,7 +273,7 @@ impl Daemon {
                 link.later(id, patience, work).await;
             }
             Some(call::Body::Certs(ask)) => {
-                let view = tokio::task::block_in_place(|| certs::here(&node, ask)); // it reads files
+                let view = tokio::task::block_in_place(|| certs::here(&node, ask)); // reads files
                 link.answer(id, Ok(answer::Body::Certs(view))).await;
             }
             Some(call::Body::Events(ask)) => {
@@ -351,7 +355,7 @@ impl Daemon {
                 link.later(id, patience, work).await;
             }
             None => {
-                link.answer(id, Err(errors::argument("the call is unknown", "a newer kvd made it")))
+                link.answer(id, Err(errors::argument("unknown call type", "the caller runs a newer version of kvd")))
                     .await
             }
         }
@@ -362,7 +366,8 @@ fn read_part(ask: &ReadCall, since: Instant) -> Part {
     Part { task: Task::Read, keyspace: ask.keyspace, key: ask.key.clone(), keys: 1, since }
 }
 
-/// What a call is about, if it is for a client's request.
+/// Describes a call for the slow request log. Returns `None` if the call is not part of a client
+/// request.
 fn part_of(cluster: &Cluster, call: &call::Body, since: Instant) -> Option<Part> {
     use call::Body::{Coordinate, CoordinateMany, Decide, Hint, MergeMany, ReadMany, Scan};
     use coordinate_call::Write;
@@ -394,12 +399,12 @@ fn part_of(cluster: &Cluster, call: &call::Body, since: Instant) -> Option<Part>
     }
 }
 
-/// Counts what clients' requests have this node do for each key.
+/// Records the keys that a call accesses on behalf of a client, for hot-key tracking.
 fn note(call: &Call, is_bulk: bool) {
     use call::Body::{Decide, Merge, MergeMany, Read, ReadMany, Scan};
     let note = |keyspace: u64, key: &Bytes| hot::note(|| Some((KeyspaceId(keyspace), key.clone())));
     match &call.body {
-        _ if is_bulk => {} // it waits until clients are served
+        _ if is_bulk => {} // background traffic yields to clients and is not counted
         Some(Read(ask)) => note(ask.keyspace, &ask.key),
         Some(Merge(ask)) => note(ask.keyspace, &ask.key),
         Some(Decide(ask)) => note(ask.keyspace, &ask.key),
@@ -410,7 +415,8 @@ fn note(call: &Call, is_bulk: bool) {
     }
 }
 
-/// Writes that are coordinated for a peer: to their end, though the asker waits no longer, as of a client's own.
+/// Coordinates writes forwarded by a peer. Like direct client writes, they run to completion even
+/// if the peer stops waiting.
 async fn coordinate(
     link: &FarEnd,
     (id, patience): (u64, Duration),
@@ -418,7 +424,7 @@ async fn coordinate(
     writes: impl Future<Output = Result<answer::Body, Failure>> + Send + 'static,
 ) {
     let Ok(place) = Arc::clone(&link.coordinating).try_acquire_owned() else {
-        let refused = errors::overloaded("too many writes are forwarded to it");
+        let refused = errors::overloaded("too many forwarded writes are in flight on this node");
         return link.answer(id, Err(refused)).await;
     };
     let node = Arc::clone(&link.node);

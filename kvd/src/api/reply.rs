@@ -1,16 +1,17 @@
-//! Replies, and errors as they travel.
+//! Converts handler results to gRPC responses and statuses.
 
 use kvd_net::errors::Failure;
 use kvd_net::listener::memory::AnswerBytes;
 use prost::Message;
 use tonic::{Response, Status};
 
-/// A reply, or the status with the typed detail inside.
+/// Converts a result to a gRPC response, or to a status that carries the typed error detail.
 pub(super) fn respond<T>(outcome: Result<T, Failure>) -> Result<Response<T>, Status> {
     outcome.map(Response::new).map_err(|failure| proto::error::status(&failure))
 }
 
-/// The same of what changed nothing: it may be large, and is refused where there is no memory for it.
+/// Converts the result of a read-only request like [`respond`]. The reply may be large, so it
+/// counts against the client memory budget and is rejected if it does not fit.
 pub(super) fn respond_to_read<T: Message>(
     outcome: Result<T, Failure>,
 ) -> Result<Response<T>, Status> {

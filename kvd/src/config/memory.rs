@@ -4,11 +4,12 @@ use super::{Config, File};
 
 const MIB: u64 = 1 << 20;
 
-/// What a node takes beside what is configured.
+/// Memory that a node uses in addition to its configured budgets.
 const BASE_BYTES: u64 = 64 * MIB;
 
 impl File {
-    /// With less than usual where there is less, for what it does not say.
+    /// Fills in unset memory budgets with reduced defaults if the memory limit is too low for the
+    /// normal defaults.
     pub(super) fn within(self, limit_bytes: Option<u64>) -> Self {
         let Some(limit_bytes) = limit_bytes else { return self };
         let share = |part: u64, least: u64, usual: u64| {
@@ -25,7 +26,7 @@ impl File {
 }
 
 impl Config {
-    /// What a node with this configuration may come to use, bytes.
+    /// Returns the estimated peak memory use of a node with this configuration, in bytes.
     pub fn memory_bytes(&self) -> u64 {
         (self.cache_bytes + 4 * self.write_buffer_bytes + self.client_bytes) as u64 + BASE_BYTES
     }

@@ -1,4 +1,4 @@
-//! `kvd config`: what a node would start with, and where each setting comes from.
+//! `kvd config`: validates or prints the effective configuration and the source of each setting.
 
 use super::{Cli, Config, ConfigCommand, File, Flags};
 use anyhow::Context;
@@ -10,10 +10,11 @@ use kvd_runtime::platform;
 use std::fmt::Write;
 use std::path::Path;
 
-/// Does what is asked for, and prints the answer.
+/// Runs a `kvd config` subcommand and prints the result.
 ///
 /// # Errors
-/// Those that starting a node would end with.
+///
+/// Returns the error that starting a node with this configuration would produce.
 pub fn run(what: ConfigCommand) -> anyhow::Result<()> {
     match what {
         ConfigCommand::Check(flags) => check(&Config::resolve(*flags)?),
@@ -22,22 +23,22 @@ pub fn run(what: ConfigCommand) -> anyhow::Result<()> {
             Config::resolve(*flags)?;
             let matches = proto::env::matches::<Cli>();
             let matches = matches.subcommand().and_then(|(_, config)| config.subcommand());
-            let (_, matches) = matches.context("no command")?;
+            let (_, matches) = matches.context("missing config subcommand")?;
             print!("{}", shown(matches, path.as_deref()));
             Ok(())
         }
     }
 }
 
-/// Whether the files that it names can be used, too.
+/// Checks that the TLS and access files named in the configuration can be loaded.
 fn check(config: &Config) -> anyhow::Result<()> {
     config.tls.clone().map(Tls::load).transpose()?;
     config.access.as_deref().map(Access::load).transpose()?;
-    println!("a node can start with this configuration");
+    println!("configuration is valid");
     Ok(())
 }
 
-/// Lines of a configuration file, with the origin of each behind it.
+/// Renders the configuration as TOML, with the source of each setting in a trailing comment.
 fn shown(matches: &ArgMatches, file: Option<&Path>) -> String {
     let mut text = String::new();
     let there = file.and_then(|path| std::fs::read_to_string(path).ok());
@@ -72,7 +73,7 @@ fn shown(matches: &ArgMatches, file: Option<&Path>) -> String {
                 (format!("{key} = {value}"), path.unwrap_or_default())
             }
             (None, _, None) if let Some(mib) = less(key) => {
-                (format!("{key} = {mib}"), "default, for the memory it is allowed".to_owned())
+                (format!("{key} = {mib}"), "default, reduced to fit the memory limit".to_owned())
             }
             (None, _, None) => match default(arg) {
                 Some(word) => (line(key, &word), "default".to_owned()),
@@ -84,14 +85,14 @@ fn shown(matches: &ArgMatches, file: Option<&Path>) -> String {
     text
 }
 
-/// What a key is when nobody says, as its help has it.
+/// Extracts the default value of a flag from its help text.
 fn default(arg: &clap::Arg) -> Option<String> {
     let help = arg.get_help()?.to_string();
     let (_, said) = help.rsplit_once("Default: ")?;
     Some(said.trim().trim_end_matches('.').to_owned())
 }
 
-/// A line of a configuration file: some keys are numbers, some text.
+/// Formats one TOML line, quoting the value unless the key accepts it unquoted.
 fn line(key: &str, word: &str) -> String {
     let bare = format!("{key} = {word}");
     match toml::from_str::<File>(&bare).is_ok() {

@@ -1,9 +1,9 @@
 //! The buckets of a latency histogram: four for each power of two.
 
-/// Number of buckets. The last holds everything from about 67 s on.
+/// Number of buckets. The last bucket holds all latencies of about 67 s or more.
 pub const BUCKETS: usize = 104;
 
-/// The bucket a latency of `micros` falls in.
+/// Returns the index of the bucket for a latency of `micros` microseconds.
 pub fn bucket(micros: u64) -> usize {
     if micros < 4 {
         return micros as usize;
@@ -13,7 +13,7 @@ pub fn bucket(micros: u64) -> usize {
     ((octave - 1) * 4 + quarter).min(BUCKETS - 1)
 }
 
-/// The smallest latency, in microseconds, that falls in bucket `index`.
+/// Returns the smallest latency, in microseconds, that falls in bucket `index`.
 pub fn lower_bound(index: usize) -> u64 {
     if index < 4 {
         return index as u64;

@@ -1,4 +1,5 @@
-//! A causal context as text: `kvc1.` and the context's bytes in URL-safe base64 without padding.
+//! The text encoding of a causal context: `kvc1.` followed by the context's bytes in URL-safe
+//! base64 without padding.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -6,12 +7,13 @@ use bytes::Bytes;
 
 const PREFIX: &str = "kvc1.";
 
-/// The text of a context.
+/// Encodes a context as text.
 pub fn to_text(context: &[u8]) -> String {
     format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(context))
 }
 
-/// The context in a text, if it is one. What it says only the server can judge.
+/// Decodes a context from text, or returns `None` if the text is malformed. Only the server can
+/// validate the decoded bytes.
 pub fn from_text(text: &str) -> Option<Bytes> {
     let encoded = text.trim().strip_prefix(PREFIX)?;
     URL_SAFE_NO_PAD.decode(encoded).ok().map(Bytes::from)

@@ -1,4 +1,4 @@
-//! The parts of the contract that do not depend on gRPC. The `proto` crate re-exports them.
+//! The parts of the kvd API that do not depend on gRPC. The `proto` crate re-exports them.
 //!
 //! They are a separate crate so that the daemon's core and storage engine compile without tonic.
 

@@ -1,4 +1,4 @@
-//! Where a key lies on the ring.
+//! Tokens, which determine the position of a key on the ring.
 
 use md5::{Digest, Md5};
 use std::fmt;
@@ -10,24 +10,26 @@ use std::fmt;
 pub struct Token(pub u128);
 
 impl Token {
-    /// The token of `key`.
+    /// Returns the token of `key`.
     pub fn of(key: &[u8]) -> Self {
         Self(u128::from_be_bytes(Md5::digest(key).into()))
     }
 
-    /// The partition this token falls in when the ring has 2^`bits` of them: its top `bits` bits.
+    /// Returns the partition that contains this token in a ring of 2^`bits` partitions, which is
+    /// the token's top `bits` bits.
     pub fn partition(self, bits: u32) -> u32 {
-        assert!((1..=20).contains(&bits), "a ring has 2 to 2^20 partitions");
+        assert!((1..=20).contains(&bits), "a ring must have between 2 and 2^20 partitions");
         (self.0 >> (128 - bits)) as u32
     }
 
-    /// First and last token of `partition` when the ring has 2^`bits` of them.
+    /// Returns the first and last token of `partition` in a ring of 2^`bits` partitions.
     pub fn range(partition: u32, bits: u32) -> (Self, Self) {
         let first = u128::from(partition) << (128 - bits);
         (Self(first), Self(first | (u128::MAX >> bits)))
     }
 
-    /// Big-endian bytes, the order storage keeps records in.
+    /// Returns the token as big-endian bytes, which sort in the order that storage uses for
+    /// records.
     pub fn to_bytes(self) -> [u8; 16] {
         self.0.to_be_bytes()
     }

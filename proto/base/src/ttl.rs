@@ -2,11 +2,12 @@
 
 use crate::duration;
 
-/// The longest time to live: a hundred years, milliseconds. Whoever means longer means for good.
+/// The maximum TTL in milliseconds, which is 100 years. Values that must live longer should have no
+/// expiry.
 pub const TTL_MS_MAX: u64 = 100 * 365 * 86_400_000;
 
-/// What a text has to be, for messages.
-pub const WANTED: &str = "a time from 1ms to 100 years such as 30m, 12h or 7d, or 0: for good";
+/// A description of the accepted TTL syntax, for use in error messages.
+pub const WANTED: &str = "a duration from 1ms to 100 years, such as 30m, 12h or 7d, or 0 for no expiry";
 
 /// Parses a TTL in the [`duration`] syntax and returns milliseconds. Only `0` means no expiry.
 pub fn parse(text: &str) -> Option<u64> {
@@ -16,7 +17,8 @@ pub fn parse(text: &str) -> Option<u64> {
     duration::parse_ms(text).filter(|ms| (1..=TTL_MS_MAX).contains(ms))
 }
 
-/// The shortest text that [`parse`] reads as this.
+/// Formats a TTL in the largest unit that represents it exactly, so that [`parse`] returns the same
+/// value.
 pub fn text(ttl_ms: u64) -> String {
     let units = [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
     let whole = units.iter().find(|(_, unit_ms)| ttl_ms > 0 && ttl_ms.is_multiple_of(*unit_ms));

@@ -1,4 +1,4 @@
-//! Many keys at once over HTTP: `POST /v1/kv/KEYSPACE`, a JSON document for each.
+//! Batch requests over HTTP: `POST /v1/kv/KEYSPACE` with one JSON document per key.
 
 use super::headers::{Operation, Options};
 use super::kv::{bytes, empty_context, line, read_whole};
@@ -26,13 +26,13 @@ use sha2::{Digest, Sha256};
 use std::sync::Arc;
 use tonic::body::Body;
 
-/// A body is not larger.
+/// Maximum size of a batch request body, in bytes.
 const BODY_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// Keys for which it failed.
+/// Response header with the number of documents that failed.
 const FAILED: HeaderName = HeaderName::from_static("kvd-failed");
 
-/// A key, as it is sent: with a value it is put, without one it is read.
+/// One document of a batch request. A document with a value is a put, and one without is a get.
 #[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Item {
@@ -44,7 +44,7 @@ struct Item {
     ttl: Option<String>,
 }
 
-/// The `what` of the error that is sent with status 413.
+/// The `what` field of the batch size error, which is matched to select HTTP status 413.
 const TOO_LARGE: &str = "the batch is too large";
 
 enum Ask {
@@ -81,14 +81,14 @@ async fn run(
     let (r, w) = (asked.number("r")?, asked.number("w")?);
     let (strict, timeout_ms) = (asked.flag("strict")?, asked.timeout_ms()?);
     let too_large = |limit: String| {
-        errors::argument(TOO_LARGE, format!("the limit is {limit}; send it in parts"))
+        errors::argument(TOO_LARGE, format!("the limit is {limit}; split it into smaller batches"))
     };
     let too_long = |_| too_large(format!("{BODY_BYTES_MAX} bytes"));
     let body = read_whole(&head, body, BODY_BYTES_MAX, too_long).await?;
     let (mut gets, mut puts, mut places) = (Vec::new(), Vec::new(), Vec::new());
     for (number, item) in items(&body)?.into_iter().enumerate() {
         let wrong = |why: String| {
-            let what = format!("document {} of the batch is not allowed", number + 1);
+            let what = format!("invalid document {} in the batch", number + 1);
             errors::argument(&what, why)
         };
         match item.ask().map_err(wrong)? {
@@ -122,7 +122,7 @@ async fn run(
         let settings = cluster.keyspace(&keyspace)?;
         Quorum::new(settings.n, "R", r, settings.r).map_err(|it| errors::quorum_invalid(&it))?;
     }
-    // Puts first: a get of the same batch sees them.
+    // Run the puts first so that gets in the same batch see them.
     let put_keys: Vec<Bytes> = puts.iter().map(|put| put.key.clone()).collect();
     let has_puts = !puts.is_empty();
     let puts = match has_puts {
@@ -182,7 +182,7 @@ async fn run(
     Ok(answer)
 }
 
-/// The request ID of the document at this index, derived from the batch's ID so that a resent batch
+/// Derives the request ID of the document at `index` from the batch's ID, so that a retried batch
 /// repeats the same writes.
 fn request_id(batch: &Bytes, index: usize) -> Bytes {
     if batch.is_empty() {
@@ -192,39 +192,39 @@ fn request_id(batch: &Bytes, index: usize) -> Bytes {
     Bytes::copy_from_slice(&hash.finalize()[..16])
 }
 
-/// The documents of a body, one after the other: a line each, or as `curl -d @FILE` sends them, without ends
-/// of lines.
+/// Parses a body into documents. Newlines between documents are optional, because `curl -d @FILE`
+/// strips them.
 fn items(body: &[u8]) -> Result<Vec<Item>, Failure> {
-    let wrong = |why: String| errors::argument("the batch is not allowed", why);
+    let wrong = |why: String| errors::argument("invalid batch", why);
     if body.starts_with(b"\xff\xfe") || body.starts_with(b"\xfe\xff") {
-        return Err(wrong("it is UTF-16, and has to be UTF-8".into()));
+        return Err(wrong("the body is encoded as UTF-16, but must be UTF-8".into()));
     }
     let text = body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body);
     let items = serde_json::Deserializer::from_slice(text).into_iter::<Item>();
     let items = items.collect::<Result<Vec<Item>, _>>().map_err(|error| {
-        wrong(format!("{error}; a document is like {{\"key\":\"k\",\"value\":\"v\"}}"))
+        wrong(format!("{error}; expected documents such as {{\"key\":\"k\",\"value\":\"v\"}}"))
     })?;
     match items.is_empty() {
-        true => Err(wrong("it is empty".into())),
+        true => Err(wrong("the request body is empty".into())),
         false => Ok(items),
     }
 }
 
 impl Item {
     fn ask(self) -> Result<Ask, String> {
-        let key = one_of("key", self.key, self.key_b64)?.ok_or("it has no key")?;
+        let key = one_of("key", self.key, self.key_b64)?.ok_or("the key field is missing")?;
         let value = one_of("value", self.value, self.value_b64)?;
         let is_get = self.context.is_none() && self.ttl.is_none();
         let Some(value) = value else {
-            return if is_get { Ok(Ask::Get(key)) } else { Err("it has no value".into()) };
+            return if is_get { Ok(Ask::Get(key)) } else { Err("context and ttl require a value field".into()) };
         };
         let context = self.context.map(|text| context::from_text(&text));
         let ttl_ms = self.ttl.map(|text| ttl::parse(&text));
         if context == Some(None) {
-            return Err("its context is not one that came with an answer".into());
+            return Err("context must be a context from an earlier response".into());
         }
         if ttl_ms == Some(None) {
-            return Err(format!("its ttl has to be {}", ttl::WANTED));
+            return Err(format!("ttl must be {}", ttl::WANTED));
         }
         let (context, ttl_ms) = (context.flatten(), ttl_ms.flatten());
         Ok(Ask::Put(PutRequest {
@@ -238,18 +238,19 @@ impl Item {
     }
 }
 
-/// Text as it is, or bytes in base64.
+/// Returns the bytes of a field that can be given either as text (`name`) or in base64
+/// (`name_b64`).
 fn one_of(
     name: &str,
     text: Option<String>,
     encoded: Option<String>,
 ) -> Result<Option<Bytes>, String> {
     match (text, encoded) {
-        (Some(_), Some(_)) => Err(format!("it has {name} and {name}_b64")),
+        (Some(_), Some(_)) => Err(format!("{name} and {name}_b64 cannot both be set")),
         (Some(text), None) => Ok(Some(text.into())),
         (None, Some(encoded)) => match STANDARD.decode(encoded) {
             Ok(bytes) => Ok(Some(bytes.into())),
-            Err(_) => Err(format!("its {name}_b64 is not base64")),
+            Err(_) => Err(format!("{name}_b64 is not valid base64")),
         },
         (None, None) => Ok(None),
     }
@@ -288,7 +289,7 @@ mod tests {
     fn with_a_value_it_is_a_put_and_without_one_a_get() {
         let ask = |text: &str| items(text.as_bytes()).unwrap().remove(0).ask();
         let Ok(Ask::Put(put)) = ask(r#"{"key_b64":"/w==","value":"v","ttl":"2s"}"#) else {
-            panic!("a put")
+            panic!("expected a put")
         };
         assert_eq!((&put.key[..], put.replace, put.ttl_ms), (&b"\xff"[..], true, Some(2000)));
         assert!(matches!(ask(r#"{"key":"k"}"#), Ok(Ask::Get(key)) if key == "k"));
@@ -309,7 +310,7 @@ mod tests {
         fn any_key_and_value_arrive_as_they_are(key: String, value: Vec<u8>) {
             let document = json!({ "key": key, "value_b64": STANDARD.encode(&value) }).to_string();
             let Ok(Ask::Put(put)) = items(document.as_bytes()).unwrap().remove(0).ask() else {
-                panic!("a put")
+                panic!("expected a put")
             };
             prop_assert_eq!((put.key, put.value), (Bytes::from(key), Bytes::from(value)));
         }

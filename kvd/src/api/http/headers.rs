@@ -11,11 +11,12 @@ use proto::{context, ttl};
 /// Marks a write whose earlier attempt had an unknown outcome.
 const RETRY: HeaderName = HeaderName::from_static("kvd-retry");
 
-/// The TTL of a value.
+/// Request header that sets the TTL of a value.
 const TTL: HeaderName = HeaderName::from_static("kvd-ttl");
 
-/// The request options, followed by the response headers that a client may copy into a request. Any other
-/// `Kvd-` header is a misspelled option or one from a later release.
+/// The known `Kvd-` headers: the request options, followed by the response headers that a client
+/// may copy into a request. Any other `Kvd-` header is a misspelled option or one from a later
+/// release.
 const KNOWN: [&str; 10] = [
     "context",
     "request-id",
@@ -44,14 +45,14 @@ pub(super) enum Operation {
 /// The value of `If-Match` or `If-None-Match`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Tags {
-    /// `*`
+    /// The wildcard `*`, which matches any value.
     Any,
     /// The contexts among the listed entity tags. Tags that kvd did not issue are left out.
     Contexts(Vec<Bytes>),
 }
 
 impl Tags {
-    /// Whether a value with this context matches.
+    /// Returns whether a value with this context matches the tags.
     pub(super) fn matches(&self, context: &Bytes) -> bool {
         match self {
             Self::Any => true,
@@ -67,7 +68,7 @@ pub(super) struct Options {
     pub(super) if_match: Option<Tags>,
     pub(super) if_none_match: Option<Tags>,
     pub(super) ttl_ms: Option<u64>,
-    /// Empty if the client sent none.
+    /// The request ID, or empty if the client sent none.
     pub(super) request_id: Bytes,
     pub(super) is_retry: bool,
 }
@@ -80,7 +81,7 @@ impl Options {
             name.as_str().strip_prefix("kvd-").is_some_and(|option| !KNOWN.contains(&option))
         };
         if let Some(name) = headers.keys().find(is_unknown) {
-            let why = "the options are Kvd-Context, Kvd-Request-Id, Kvd-Retry and Kvd-Ttl";
+            let why = "the supported headers are Kvd-Context, Kvd-Request-Id, Kvd-Retry and Kvd-Ttl";
             return Err(errors::argument(&format!("unknown header {name}"), why));
         }
         let request_id = request_id(headers)?;
@@ -135,7 +136,7 @@ fn invalid(name: &str, why: impl Into<String>) -> Failure {
     errors::argument(&format!("invalid {name} header"), why)
 }
 
-/// The value of a header that may appear only once.
+/// Returns the value of a header that may appear only once.
 fn single<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a str>, Failure> {
     let mut values = headers.get_all(name).into_iter();
     match (values.next().map(HeaderValue::to_str), values.next()) {
@@ -151,8 +152,9 @@ fn context(headers: &HeaderMap) -> Result<Option<Bytes>, Failure> {
     single(headers, &CONTEXT)?.map(|text| context::from_text(text).ok_or_else(refused)).transpose()
 }
 
-/// Weak tags compare like strong ones. A tag names a version of the value rather than its encoding, so
-/// it stays exact when a compressing proxy marks it as weak.
+/// Parses the entity tags in a header. Weak tags compare like strong ones: a tag identifies a
+/// version of the value rather than its encoding, so it stays exact when a compressing proxy marks
+/// it as weak.
 fn tags(headers: &HeaderMap, name: &HeaderName) -> Option<Tags> {
     headers.get(name)?;
     let lines = headers.get_all(name).into_iter().filter_map(|line| line.to_str().ok());
@@ -164,7 +166,7 @@ fn tags(headers: &HeaderMap, name: &HeaderName) -> Option<Tags> {
     Some(Tags::Contexts(tags.iter().filter_map(parse).collect()))
 }
 
-/// 16 bytes in hex, with or without dashes.
+/// Parses `Kvd-Request-Id`, which is 16 bytes in hex, with or without dashes.
 fn request_id(headers: &HeaderMap) -> Result<Bytes, Failure> {
     let Some(text) = single(headers, &REQUEST_ID)? else { return Ok(Bytes::new()) };
     let digits: String = text.chars().filter(|c| *c != '-').collect();

@@ -1,4 +1,4 @@
-//! Keys and values over HTTP: `/v1/kv/KEYSPACE/KEY`.
+//! The HTTP key-value endpoints under `/v1/kv/KEYSPACE/KEY`.
 
 use super::headers::{Operation, Options, Tags};
 use super::query::{Parameters, Target};
@@ -33,19 +33,20 @@ use std::mem::take;
 use std::sync::Arc;
 use tonic::body::Body;
 
-/// Where the next page begins; none: there is no other.
+/// Response header with the cursor for the next page. It is absent on the last page.
 const NEXT: HeaderName = HeaderName::from_static("kvd-next");
 
-/// Nodes that a page had to do without.
+/// Response header listing the nodes that did not contribute to a scan page.
 const MISSING: HeaderName = HeaderName::from_static("kvd-missing");
 
-/// Values that a key has after a write, if there are several.
+/// Response header with the number of siblings after a write, if there is more than one.
 const VALUES: HeaderName = HeaderName::from_static("kvd-values");
 
-/// In a linearizable keyspace grows with each write of a key.
+/// Response header with the key's revision, which increases with every write in a linearizable
+/// keyspace.
 const REVISION: HeaderName = HeaderName::from_static("kvd-revision");
 
-/// Until when a value is there, Unix milliseconds.
+/// Response header with the value's expiry time, in Unix milliseconds.
 const EXPIRES_AT_MS: HeaderName = HeaderName::from_static("kvd-expires-at-ms");
 
 pub(super) async fn answer(
@@ -94,7 +95,7 @@ async fn get(
     let is_head = head.method == Method::HEAD;
     let mut answer = match &reply.siblings[..] {
         [] => {
-            let what = format!("there is no key {} in {}", key_text(&key), named(&keyspace));
+            let what = format!("key {} not found in {}", key_text(&key), named(&keyspace));
             json_answer(404, &json!({ "code": "NOT_FOUND", "what": what }))
         }
         // Conditions apply only to a response that would otherwise succeed (RFC 9110, 13.2.1).
@@ -125,7 +126,7 @@ async fn get(
             let may_be_counter = several.iter().any(|it| !it.is_from_put)
                 && several.iter().all(|it| str::from_utf8(&it.value).is_ok_and(is_integer));
             let advice = match may_be_counter {
-                false => "put one value, with the context of this answer: it replaces them all",
+                false => "put a single value with the context from this response to replace all values",
                 true => "add 0 if the key is a counter; otherwise put one value with this context",
             };
             let mut found = json!({ "code": "SEVERAL_VALUES", "what": what, "advice": advice });
@@ -199,7 +200,7 @@ async fn delete(
     Ok(written(followed::remove(daemon, take(&mut head.extensions), request).await?))
 }
 
-/// Adds to the number that a key holds; answers with the sum.
+/// Increments a counter and responds with its new value.
 async fn add(
     daemon: &Daemon,
     head: &mut Parts,
@@ -210,7 +211,7 @@ async fn add(
     let asked = Parameters::of(head.uri.query(), &["add", "timeout"])?;
     let Options { request_id, is_retry, ttl_ms, .. } = Options::of(&head.headers, Operation::Add)?;
     let by = asked.number::<i64>("add")?.ok_or_else(|| {
-        errors::argument("add is missing", "it says how much more there is to be: ?add=1")
+        errors::argument("missing query parameter add", "specify the increment in the query, for example ?add=1")
     })?;
     require_no_body(head, body, "the increment belongs in the query: ?add=1").await?;
     let timeout_ms = asked.timeout_ms()?;
@@ -235,22 +236,22 @@ async fn touch(
     let asked = Parameters::of(head.uri.query(), &["timeout"])?;
     let Options { ttl_ms, .. } = Options::of(&head.headers, Operation::Touch)?;
     if ttl_ms.is_none() {
-        let why = format!("what can be changed is how long the value is there: {}", ttl::WANTED);
-        return Err(errors::argument("Kvd-Ttl is missing", why));
+        let why = format!("PATCH sets the TTL of a value, which must be {}", ttl::WANTED);
+        return Err(errors::argument("missing Kvd-Ttl header", why));
     }
     require_no_body(head, body, "PATCH changes only the TTL; use PUT to change the value").await?;
     let request = TouchRequest { keyspace, key, ttl_ms, timeout_ms: asked.timeout_ms()? };
     Ok(written(followed::touch(daemon, take(&mut head.extensions), request).await?))
 }
 
-/// A page, a key a line.
+/// Responds with one page of a scan, as one JSON line per key.
 async fn list(daemon: &Daemon, head: &Parts, keyspace: String) -> Result<Response<Body>, Failure> {
     const KNOWN: [&str; 9] =
         ["prefix", "from", "to", "reverse", "after", "limit", "keys_only", "complete", "timeout"];
     let asked = Parameters::of(head.uri.query(), &KNOWN)?;
     Options::of(&head.headers, Operation::List)?;
     let cursor = URL_SAFE_NO_PAD.decode(asked.bytes("after")).map_err(|_| {
-        errors::argument("after is not allowed", "it has to be what Kvd-Next said with a page")
+        errors::argument("invalid query parameter after", "it must be the Kvd-Next header of the previous page")
     })?;
     let keys_only = asked.flag("keys_only")?.unwrap_or(false);
     let request = ScanRequest {
@@ -292,7 +293,8 @@ pub(super) fn line(item: &ScanItem, keys_only: bool) -> Value {
     line
 }
 
-/// A value with what came with it. Text is shown as such where it has to be read line by line.
+/// Converts a sibling and its metadata to JSON. The value is base64-encoded unless `as_text` is set
+/// and the value is valid UTF-8.
 fn value(sibling: &Sibling, as_text: bool) -> Value {
     let mut shown = json!({
         "context": context::to_text(&sibling.context),
@@ -315,7 +317,7 @@ fn named(keyspace: &str) -> String {
     format!("keyspace {keyspace}")
 }
 
-/// The body of a put, as far as the keyspace allows.
+/// Reads the body of a put, enforcing the keyspace's value size limit.
 async fn received(
     daemon: &Daemon,
     head: &Parts,
@@ -329,7 +331,7 @@ async fn received(
     read_whole(head, body, most as usize, too_large).await
 }
 
-/// A body of so many bytes at most.
+/// Reads a whole request body of at most `max_bytes` bytes.
 pub(super) async fn read_whole(
     head: &Parts,
     mut body: Body,
@@ -345,7 +347,7 @@ pub(super) async fn read_whole(
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|status| match proto::error::detail(&status) {
             Some(refused) => Box::new(refused),
-            None => errors::argument("the value did not arrive whole", status.message()),
+            None => errors::argument("incomplete request body", status.message()),
         })?;
         let Ok(data) = frame.into_data() else { continue };
         if value.len() + data.len() > most {
@@ -361,8 +363,8 @@ async fn require_no_body(head: &Parts, body: Body, why: &str) -> Result<(), Fail
     read_whole(head, body, 0, refused).await.map(drop)
 }
 
-/// The precondition and the context of a put or a delete. `If-Match` and `If-None-Match` take precedence
-/// over `Kvd-Context`, which clients copy from a 504 into every retry.
+/// Returns the precondition and the context of a put or a delete. `If-Match` and `If-None-Match`
+/// take precedence over `Kvd-Context`, which clients copy from a 504 into every retry.
 fn condition(
     daemon: &Daemon,
     head: &Parts,
@@ -370,7 +372,8 @@ fn condition(
     (keyspace, key): (&str, &Bytes),
 ) -> Result<(OnlyIf, Option<Bytes>), Failure> {
     let node = &daemon.node;
-    // First, because the errors below and those of reading the value describe the keyspaces.
+    // Check access first, because the errors below and those from reading the value reveal keyspace
+    // details.
     check_http(node, &head.extensions, Right::Write, keyspace)?;
     let refused = |name: &str, why: &str| errors::argument(&format!("{name} is not allowed"), why);
     match (&options.if_match, &options.if_none_match) {
@@ -433,7 +436,8 @@ fn add_context(answer: &mut Response<Body>, context: &[u8]) {
     }
 }
 
-/// An answer that may be large: it is refused where there is no memory for it.
+/// Builds a response whose body may be large. The body counts against the client memory budget, and
+/// the request is rejected if it does not fit.
 pub(super) fn bytes(bytes: Bytes, kind: &'static str, is_head: bool) -> Response<Body> {
     let length = bytes.len();
     let body = if is_head { Bytes::new() } else { bytes };

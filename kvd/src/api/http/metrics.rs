@@ -1,4 +1,4 @@
-//! A node's metrics as Prometheus reads them. `docs/metrics.md` says what each tells.
+//! The Prometheus metrics endpoint. `docs/metrics.md` describes each metric.
 
 use crate::api::daemon::Daemon;
 use crate::health;
@@ -20,20 +20,20 @@ use std::collections::HashMap;
 use std::fmt;
 use std::sync::Arc;
 
-/// What kind of text it is.
+/// Content type of the metrics response.
 pub(super) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// Bounds of the buckets that are told: powers of two from 128 µs to 34 s.
+/// Exponents of the exported histogram bucket bounds, which are powers of two from 128 µs to 34 s.
 const EXPONENTS: std::ops::RangeInclusive<u32> = 7..=25;
 
 type Written = fmt::Result;
 
-/// Everything, as it is now.
+/// Renders the current values of all metrics in the OpenMetrics text format.
 pub(super) fn text(daemon: &Arc<Daemon>) -> String {
     let mut registry = Registry::default();
     registry.register_collector(Box::new(Metrics(Arc::clone(daemon))));
     let mut text = String::new();
-    // Writing to a string does not fail.
+    // Writing to a string cannot fail.
     let _ = encode(&mut text, &registry);
     text
 }
@@ -76,33 +76,33 @@ impl Metrics {
                 ([("keyspace", *keyspace), ("kind", kind.name()), ("code", code)], count)
             })
         });
-        page.counters("kvd_requests", "Client requests by how they ended", ended)?;
+        page.counters("kvd_requests", "Client requests by keyspace, kind and result code", ended)?;
         let took =
             tallies.iter().filter(|(_, _, tally)| tally.took.dense().iter().any(|it| *it > 0));
         let took = took.map(|(keyspace, kind, tally)| {
             ([("keyspace", *keyspace), ("kind", kind.name())], &tally.took)
         });
-        let help = "Time that client requests took that succeeded";
+        let help = "Latency of successful client requests";
         page.histograms("kvd_request_duration_seconds", help, took)?;
         page.counter(
             "kvd_requests_refused",
-            "Client requests refused before they were read, since the node was overloaded or drained",
+            "Client requests rejected before being read because the node was overloaded or drained",
             stats.refused.get(),
         )?;
         let help = "Panics in request handling that did not stop the node";
         page.counter("kvd_request_panics", help, panics::contained())?;
         let under_way = f64::from(node.intake.under_way());
-        page.gauge("kvd_requests_under_way", "Client requests being worked on", under_way)?;
+        page.gauge("kvd_requests_under_way", "Client requests currently in flight", under_way)?;
         let ready = f64::from(u8::from(health::serves(node).is_ok()));
-        page.gauge("kvd_ready", "Whether the node takes client requests", ready)?;
+        page.gauge("kvd_ready", "Whether the node accepts client requests", ready)?;
         page.counter(
             "kvd_read_repairs",
-            "Copies sent to a replica that a get found behind",
+            "Read repairs sent to stale replicas",
             stats.read_repairs.get(),
         )?;
         page.counter(
             "kvd_gets_with_several_values",
-            "Gets that found several values",
+            "Gets that returned multiple siblings",
             stats.siblings_seen.get(),
         )
     }
@@ -111,26 +111,26 @@ impl Metrics {
         let store = &self.0.node.store;
         let (facts, room, activity) = (store.facts(), store.room(), store.activity());
         page.gauge("kvd_records", "Records stored, tombstones included", facts.keys as f64)?;
-        page.gauge("kvd_data_bytes", "What the node's files take", facts.data_bytes as f64)?;
-        page.gauge("kvd_disk_bytes", "Size of the disk", room.usable_bytes() as f64)?;
-        page.gauge("kvd_disk_free_bytes", "What is free of it", room.free_bytes as f64)?;
+        page.gauge("kvd_data_bytes", "Disk space used by the node's data files", facts.data_bytes as f64)?;
+        page.gauge("kvd_disk_bytes", "Capacity of the data disk", room.usable_bytes() as f64)?;
+        page.gauge("kvd_disk_free_bytes", "Free space on the data disk", room.free_bytes as f64)?;
         let is_full = f64::from(u8::from(self.0.node.intake.is_disk_full()));
-        page.gauge("kvd_disk_full", "Whether puts are refused for want of room", is_full)?;
-        page.counter("kvd_damaged_records", "Records that were found damaged", facts.bad_records)?;
-        page.counter("kvd_log_writes", "Writes brought to the log", activity.writes.get())?;
+        page.gauge("kvd_disk_full", "Whether puts are rejected because the disk is full", is_full)?;
+        page.counter("kvd_damaged_records", "Corrupt records detected", facts.bad_records)?;
+        page.counter("kvd_log_writes", "Writes appended to the write-ahead log", activity.writes.get())?;
         page.histograms(
             "kvd_log_group_duration_seconds",
-            "Time to write and sync a group of them",
+            "Time to write and sync one commit group to the write-ahead log",
             [([("disk", "log")], &activity.log)],
         )?;
         page.histograms(
             "kvd_checkpoint_duration_seconds",
-            "Time to bring recent writes into the database",
+            "Time to flush a memtable to the database",
             [([("disk", "database")], &activity.checkpoints)],
         )?;
         let gc = self.0.gc.here(GcCall::default());
-        page.gauge("kvd_tombstones", "Deleted keys that are remembered", gc.tombstones as f64)?;
-        page.counter("kvd_tombstones_removed", "Those given up, of keys it sees to", gc.reaped)
+        page.gauge("kvd_tombstones", "Tombstones stored on this node", gc.tombstones as f64)?;
+        page.counter("kvd_tombstones_removed", "Tombstones collected for keys that this node is responsible for", gc.reaped)
     }
 
     fn cluster(&self, page: &mut Page<'_>) -> Written {
@@ -138,20 +138,20 @@ impl Metrics {
         let Ok(cluster) = node.cluster() else { return Ok(()) };
         let view = cluster_view(node, u64::MAX);
         let level = view.verdict.as_ref().map_or(Level::Unspecified, |verdict| verdict.level());
-        let help = "How the cluster is, as this node sees it: 1 well, 2 degraded, 3 critical";
+        let help = "Cluster health as seen by this node: 1 healthy, 2 degraded, 3 critical";
         page.gauge("kvd_cluster_level", help, f64::from(level as i32))?;
         let depth = view.layout.as_ref().map_or(0, |layout| layout.depth);
-        page.gauge("kvd_ring_version", "Newest ring that this node knows", depth as f64)?;
+        page.gauge("kvd_ring_version", "Version of the newest layout known to this node", depth as f64)?;
         let is_settled = f64::from(u8::from(cluster.history.is_settled()));
-        page.gauge("kvd_ring_settled", "Whether no copies have to move", is_settled)?;
+        page.gauge("kvd_ring_settled", "Whether the layout is settled, with no rebalancing pending", is_settled)?;
         let (me, others): (Vec<&NodeView>, Vec<_>) =
             view.nodes.iter().partition(|it| Uid::from_slice(&it.uid) == Some(node.uid));
         let up = |it: &&NodeView| f64::from(u8::from(it.state() == NodeState::Up));
         let peers = others.iter().map(|it| ([("peer", it.name.as_str())], up(it)));
-        page.gauges("kvd_peer_up", "Whether this node takes another to be up", peers)?;
+        page.gauges("kvd_peer_up", "Whether this node considers the peer to be up", peers)?;
         let trips = others.iter().filter(|it| it.latency_us > 0);
         let trips = trips.map(|it| ([("peer", it.name.as_str())], it.latency_us as f64 / 1e6));
-        page.gauges("kvd_peer_round_trip_seconds", "Recent time of a request to it", trips)?;
+        page.gauges("kvd_peer_round_trip_seconds", "Recent round-trip time of requests to the peer", trips)?;
 
         let Some(me) = me.first() else { return Ok(()) };
         let stats = me.stats.clone().unwrap_or_default();
@@ -159,19 +159,19 @@ impl Metrics {
             |uid: &[u8]| Uid::from_slice(uid).map_or_else(String::new, |uid| cluster.name_of(uid));
         kept_for_others(page, &stats, name)?;
         let is_stuck = f64::from(u8::from(stats.stuck.is_some()));
-        page.gauge("kvd_moves_stuck", "Whether its moving of copies stands still", is_stuck)?;
+        page.gauge("kvd_moves_stuck", "Whether rebalancing on this node is stalled", is_stuck)?;
         let votes = f64::from(u8::from(!stats.lost_data));
-        page.gauge("kvd_has_vote", "Whether its copies count: it has not lost data", votes)?;
-        // What is not known is not told: it would read as 0.
+        page.gauge("kvd_has_vote", "Whether this node counts toward read quorums; 0 after data loss until it is in sync", votes)?;
+        // Omit the lag metrics while the lag is unknown, because 0 would mean that there is no lag.
         if let Some(lag) = me.lag.as_ref().filter(|lag| lag.unheard.is_empty()) {
             let behind = |since| clock::now_ms().saturating_sub(since) as f64 / 1e3;
             let seconds = if lag.since_ms == 0 { 0.0 } else { behind(lag.since_ms) };
-            page.gauge("kvd_lag_seconds", "Age of the oldest write it is known to lack", seconds)?;
-            page.gauge("kvd_lag_keys", "Keys that others keep for it", lag.keys as f64)?;
+            page.gauge("kvd_lag_seconds", "Age of the oldest write that this node is known to be missing", seconds)?;
+            page.gauge("kvd_lag_keys", "Keys for which other nodes hold hints for this node", lag.keys as f64)?;
         }
         if let Some(tls) = &node.security.tls {
             let ends = tls.now().facts.not_after as f64;
-            let help = "When its certificate ends, Unix time";
+            let help = "Expiry time of the node's TLS certificate, in Unix seconds";
             page.gauge("kvd_certificate_expiry_timestamp_seconds", help, ends)?;
         }
         Ok(())
@@ -186,9 +186,9 @@ fn kept_for_others(
     let hints: Vec<(String, u64, u64)> =
         stats.hints.iter().map(|it| (name(&it.target_uid), it.keys, it.bytes)).collect();
     let keys = hints.iter().map(|(peer, keys, _)| ([("peer", peer.as_str())], *keys as f64));
-    page.gauges("kvd_hint_keys", "Writes it keeps for another node", keys)?;
+    page.gauges("kvd_hint_keys", "Keys with pending hints for the peer", keys)?;
     let bytes = hints.iter().map(|(peer, _, bytes)| ([("peer", peer.as_str())], *bytes as f64));
-    page.gauges("kvd_hint_bytes", "What they take", bytes)?;
+    page.gauges("kvd_hint_bytes", "Size of the pending hints for the peer", bytes)?;
     let checks: Vec<(String, u64, u64)> = stats
         .checks
         .iter()
@@ -196,30 +196,30 @@ fn kept_for_others(
         .map(|it| (name(&it.peer_uid), it.ago_ms, it.differing))
         .collect();
     let ages = checks.iter().map(|(peer, ago, _)| ([("peer", peer.as_str())], *ago as f64 / 1e3));
-    let help = "Since its copies and another's were last found equal";
+    let help = "Time since anti-entropy last verified that this node and the peer are in sync";
     page.gauges("kvd_compared_age_seconds", help, ages)?;
     let unlike = checks.iter().map(|(peer, _, keys)| ([("peer", peer.as_str())], *keys as f64));
-    page.gauges("kvd_differing_keys", "Keys that could not be made equal then", unlike)
+    page.gauges("kvd_differing_keys", "Keys that the last anti-entropy round with the peer could not reconcile", unlike)
 }
 
 fn process(page: &mut Page<'_>) -> Written {
     let version = [([("version", env!("CARGO_PKG_VERSION"))], 1.0)];
-    page.gauges("kvd_build", "Always 1", version)?;
+    page.gauges("kvd_build", "Build information in labels; the value is always 1", version)?;
     let runtime = tokio::runtime::Handle::current().metrics();
     let tasks = runtime.num_alive_tasks() as f64;
-    page.gauge("kvd_runtime_tasks", "Tasks of the threads that answer this", tasks)?;
-    page.counter("process_cpu_seconds", "Processor time used", platform::cpu_time().as_secs_f64())?;
+    page.gauge("kvd_runtime_tasks", "Live tasks in the async runtime that served this scrape", tasks)?;
+    page.counter("process_cpu_seconds", "Total CPU time used by the process", platform::cpu_time().as_secs_f64())?;
     if let Some(bytes) = platform::resident_bytes() {
-        page.gauge("process_resident_memory_bytes", "Memory in use", bytes as f64)?;
+        page.gauge("process_resident_memory_bytes", "Resident memory size", bytes as f64)?;
     }
     if let Some(files) = platform::open_files() {
-        page.gauge("process_open_fds", "Open files and connections", files as f64)?;
+        page.gauge("process_open_fds", "Open file descriptors, including sockets", files as f64)?;
     }
     let most = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
-    page.gauge("process_max_fds", "As many as there may be", most.unwrap_or(u64::MAX) as f64)
+    page.gauge("process_max_fds", "Maximum number of open file descriptors", most.unwrap_or(u64::MAX) as f64)
 }
 
-/// What is being written.
+/// A helper that encodes metrics into the response.
 struct Page<'a>(DescriptorEncoder<'a>);
 
 impl Page<'_> {
@@ -279,7 +279,8 @@ impl Page<'_> {
     }
 }
 
-/// The counts between the bounds that are told, each with its upper one in seconds.
+/// Aggregates the internal buckets into the exported ones. Returns each upper bound in seconds with
+/// its non-cumulative count.
 fn buckets(counts: &[u64; BUCKETS]) -> Vec<(f64, u64)> {
     let mut buckets: Vec<(f64, u64)> =
         EXPONENTS.map(|exponent| (f64::from(1_u32 << exponent) / 1e6, 0)).collect();

@@ -1,4 +1,4 @@
-//! HTTP for applications and probes, on the same port as gRPC and by the same way.
+//! The HTTP API for applications and health probes. It shares its port and request path with gRPC.
 
 mod batch;
 mod headers;
@@ -19,27 +19,27 @@ use std::task::{Context, Poll};
 use tonic::body::Body;
 use tower::{Layer, Service};
 
-/// The contract, as it is served.
+/// The OpenAPI document served at `/openapi.json`.
 const OPENAPI: &str = include_str!("openapi.json");
 
-/// What there is, for whoever looks around.
+/// The list of available endpoints, included in 404 responses.
 const PATHS: &str = "/v1/kv/KEYSPACE/KEY, /v1/kv/KEYSPACE?prefix=, POST /v1/kv/KEYSPACE, /healthz, /readyz, /metrics, /openapi.json";
 
-/// Answers what is not gRPC, and lets the rest through.
+/// A tower layer that handles plain HTTP requests and passes gRPC requests to the inner service.
 #[derive(Clone)]
 pub struct HttpLayer {
-    /// The node it speaks for.
+    /// The node that handles the requests.
     pub daemon: Arc<Daemon>,
-    /// What is there.
+    /// The endpoints that this port exposes.
     pub serves: Serves,
 }
 
-/// What a port is for.
+/// The set of endpoints that a port exposes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Serves {
-    /// Everything, to whom it may be.
+    /// All endpoints, subject to access control.
     All,
-    /// Metrics and probes alone, to whoever can reach it.
+    /// Only metrics and health probes, without access control.
     Metrics,
 }
 
@@ -51,7 +51,7 @@ impl<S> Layer<S> for HttpLayer {
     }
 }
 
-/// A gRPC service with HTTP beside it.
+/// A gRPC service that also handles plain HTTP requests.
 #[derive(Clone)]
 pub struct WithHttp<S> {
     grpc: S,
@@ -91,7 +91,7 @@ async fn answer(http: &HttpLayer, request: Request<Body>) -> Response<Body> {
     }
     match path {
         "/healthz" | "/readyz" | "/metrics" | "/openapi.json" if !reads => not_allowed("GET, HEAD"),
-        // The process runs, and answers: that is all there is to it.
+        // Liveness only means that the process is running and responding.
         "/healthz" => text("text/plain", "ok\n"),
         "/readyz" => match health::serves(&daemon.node) {
             Ok(()) => text("text/plain", "ok\n"),
@@ -106,11 +106,12 @@ async fn answer(http: &HttpLayer, request: Request<Body>) -> Response<Body> {
             Method::POST => grpc_content_type_required(path),
             _ => not_allowed("POST"),
         },
-        _ => not_found(&errors::argument(&format!("there is nothing at {path}"), PATHS)),
+        _ => not_found(&errors::argument(&format!("no endpoint at {path}"), PATHS)),
     }
 }
 
-/// Who may know how the cluster is may read its metrics.
+/// Checks that the client may read metrics, which requires the same access as viewing cluster
+/// status.
 fn check(daemon: &Daemon, request: &Request<Body>) -> Result<(), Failure> {
     let name = session(request.extensions()).and_then(|session| session.name());
     daemon.node.security.access.load().check_known(name)
@@ -139,8 +140,8 @@ fn grpc_content_type_required(path: &str) -> Response<Body> {
 }
 
 fn not_allowed(methods: &'static str) -> Response<Body> {
-    let why = format!("what can be done here: {methods}");
-    let mut answer = Protocol::Http.refuse(&errors::argument("the method is not allowed", why));
+    let why = format!("allowed methods: {methods}");
+    let mut answer = Protocol::Http.refuse(&errors::argument("method not allowed", why));
     *answer.status_mut() = StatusCode::METHOD_NOT_ALLOWED;
     answer.headers_mut().insert(ALLOW, HeaderValue::from_static(methods));
     answer

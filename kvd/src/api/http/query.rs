@@ -1,5 +1,5 @@
-//! What a URL asks for: keyspace and key of its path, and parameters. What is not understood is refused,
-//! never passed over.
+//! URL parsing: the keyspace and key in the path, and the query parameters. Unknown or malformed
+//! input is rejected rather than ignored.
 
 use bytes::Bytes;
 use kvd_net::errors::{self, Failure};
@@ -8,16 +8,16 @@ use proto::format::from_hex;
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
-/// What a path below `/v1/kv/` names.
+/// The keyspace and key named by a path under `/v1/kv/`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Target {
     pub(super) keyspace: String,
-    /// `None`: the keyspace as a whole.
+    /// The key, or `None` if the path names the whole keyspace.
     pub(super) key: Option<Bytes>,
 }
 
 impl Target {
-    /// A key may have slashes, in the clear or not.
+    /// Parses a path. The key may contain slashes, either literal or percent-encoded.
     pub(super) fn of(path: &str) -> Result<Self, Failure> {
         let (keyspace, key) = match path.split_once('/') {
             Some((keyspace, key)) => (keyspace, Some(key)),
@@ -25,41 +25,41 @@ impl Target {
         };
         let key = key.map(|key| decoded(key, "the key")).transpose()?.map(Bytes::from);
         if keyspace.is_empty() {
-            let why = "a path is /v1/kv/KEYSPACE or /v1/kv/KEYSPACE/KEY";
-            return Err(errors::argument("the path names no keyspace", why));
+            let why = "expected /v1/kv/KEYSPACE or /v1/kv/KEYSPACE/KEY";
+            return Err(errors::argument("missing keyspace in the path", why));
         }
         let keyspace = String::from_utf8(decoded(keyspace, "the keyspace")?);
         let keyspace =
-            keyspace.map_err(|_| errors::argument("the keyspace is not allowed", "not UTF-8"))?;
+            keyspace.map_err(|_| errors::argument("invalid keyspace name", "it must be valid UTF-8"))?;
         Ok(Self { keyspace, key })
     }
 }
 
-/// The parameters of a URL, each at most once.
+/// The query parameters of a URL. Each parameter may appear at most once.
 #[derive(Debug)]
 pub(super) struct Parameters(BTreeMap<String, Vec<u8>>);
 
 impl Parameters {
-    /// Those of `query`, which may have no others than these.
+    /// Parses a query string, rejecting any parameter that is not in `known`.
     pub(super) fn of(query: Option<&str>, known: &[&str]) -> Result<Self, Failure> {
         let mut found = BTreeMap::new();
         for pair in query.unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             let name = String::from_utf8_lossy(&decoded(name, "a parameter")?).into_owned();
             if !known.contains(&name.as_str()) {
-                let what = format!("there is no parameter {name:?} here");
-                return Err(errors::argument(&what, format!("there are {}", known.join(", "))));
+                let what = format!("unknown query parameter {name:?}");
+                return Err(errors::argument(&what, format!("the supported parameters are {}", known.join(", "))));
             }
-            // As forms and most libraries write a space.
+            // HTML forms and most HTTP libraries encode a space as `+`.
             let value = decoded(&value.replace('+', " "), &name)?;
             if found.insert(name.clone(), value).is_some() {
-                return Err(errors::argument(&format!("{name} is given twice"), ""));
+                return Err(errors::argument(&format!("duplicate query parameter {name}"), ""));
             }
         }
         Ok(Self(found))
     }
 
-    /// Its bytes; none: it is not given.
+    /// Returns the value of a parameter, or empty bytes if it is absent.
     pub(super) fn bytes(&self, name: &str) -> Bytes {
         self.0.get(name).cloned().unwrap_or_default().into()
     }
@@ -71,10 +71,10 @@ impl Parameters {
 
     pub(super) fn number<T: FromStr>(&self, name: &str) -> Result<Option<T>, Failure> {
         let parsed = self.text(name)?.map(str::parse).transpose();
-        parsed.map_err(|_| not_allowed(name, "a whole number within the supported range"))
+        parsed.map_err(|_| not_allowed(name, "an integer within the supported range"))
     }
 
-    /// Given without a value it is meant.
+    /// Parses a boolean parameter. A parameter without a value is true.
     pub(super) fn flag(&self, name: &str) -> Result<Option<bool>, Failure> {
         match self.text(name)? {
             None => Ok(None),
@@ -84,20 +84,20 @@ impl Parameters {
         }
     }
 
-    /// `timeout`, in milliseconds; 0: it is not given.
+    /// Returns the `timeout` parameter in milliseconds, or 0 if it is absent.
     pub(super) fn timeout_ms(&self) -> Result<u32, Failure> {
         let Some(text) = self.text("timeout")? else { return Ok(0) };
-        let wanted = || not_allowed("timeout", "a time such as 500ms or 2s");
+        let wanted = || not_allowed("timeout", "a duration such as 500ms or 2s");
         let ms = u32::try_from(duration::parse_ms(text).ok_or_else(wanted)?).unwrap_or(u32::MAX);
         if ms == 0 { Err(wanted()) } else { Ok(ms) }
     }
 }
 
 fn not_allowed(name: &str, wanted: &str) -> Failure {
-    errors::argument(&format!("{name} is not allowed"), format!("it has to be {wanted}"))
+    errors::argument(&format!("invalid query parameter {name}"), format!("it must be {wanted}"))
 }
 
-/// The bytes that a part of a URL stands for.
+/// Percent-decodes a URL component.
 fn decoded(text: &str, what: &str) -> Result<Vec<u8>, Failure> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
@@ -109,8 +109,8 @@ fn decoded(text: &str, what: &str) -> Result<Vec<u8>, Failure> {
             }
             (b'%', _) => {
                 let why =
-                    "% begins an escape and has to be followed by two hex digits; it is itself %25";
-                return Err(errors::argument(&format!("{what} is not percent-encoded"), why));
+                    "% must be followed by two hex digits; write a literal % as %25";
+                return Err(errors::argument(&format!("invalid percent-encoding in {what}"), why));
             }
             (byte, after) => {
                 bytes.push(*byte);

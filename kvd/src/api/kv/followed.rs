@@ -1,5 +1,5 @@
-//! Client requests, as `client` carries them out, followed: what is logged meanwhile names their trace, and slow
-//! ones are told of.
+//! Wrappers around the request handlers in `client` that attach the request's trace to log events
+//! and log slow requests.
 
 use crate::api::client;
 use crate::api::daemon::Daemon;
@@ -110,7 +110,8 @@ pub(in crate::api) fn trace(from: &Extensions) -> Option<Trace> {
     from.get().copied()
 }
 
-/// See [`kvd_net::listener::slow::SlowRequests::watch`].
+/// Runs `work` within its trace, if it has one, and logs the request if it is slow. See
+/// [`kvd_net::listener::slow::SlowRequests::watch`].
 pub(in crate::api) async fn follow<T>(
     daemon: &Daemon,
     trace: Option<Trace>,
@@ -122,7 +123,7 @@ pub(in crate::api) async fn follow<T>(
     let work = daemon.node.intake.slow.watch(asked, own_name, work, parts);
     match trace {
         None => work.await,
-        Some(trace) => trace.begin(Box::pin(work)).await, // boxed: or it would take room in all the others
+        Some(trace) => trace.begin(Box::pin(work)).await, // boxed so that it does not enlarge the futures of untraced requests
     }
 }
 
@@ -134,7 +135,7 @@ fn of_a_write(reply: &WriteReply) -> Parts<'_> {
     (&reply.replicas, &reply.coordinator)
 }
 
-/// It is not told who takes part.
+/// Returns an empty participant list, for replies that do not report their replicas.
 pub(in crate::api) fn nobody<T>(_: &T) -> Parts<'_> {
     (&[], "")
 }

@@ -1,5 +1,4 @@
-//! What secures the nodes, as operators see it: which certificates are in force, and reading them
-//! again.
+//! Admin commands that report and reload the TLS certificates and the access file.
 
 use kvd_cluster::node::{Node, survey};
 use kvd_net::access::Access;
@@ -10,18 +9,18 @@ use proto::v1::{CertsCall, CertsReply, CertsRequest, CertsView, Level, answer, c
 use std::sync::Arc;
 use std::time::Duration;
 
-/// So long before a certificate ends its node says so, once a day.
+/// How long before its certificate expires a node starts to warn. The warning is repeated daily.
 const WARN_BEFORE: Duration = Duration::from_secs(14 * 86_400);
 const WARN_EVERY: Duration = Duration::from_secs(86_400);
 
-/// Says which certificates are in force, or has them read again, on every node or on one.
+/// Reports or reloads the certificates of every node, or of the node named in the request.
 pub async fn everywhere(node: &Arc<Node>, request: CertsRequest) -> Result<CertsReply, Failure> {
     let ask = CertsCall { reload: request.reload };
     let understand = |answer| match answer {
         answer::Body::Certs(view) => Some(view),
         _ => None,
     };
-    // A blank node can be asked for its own.
+    // A blank node has no peers, but can still report its own certificate.
     if node.cluster().is_err() && request.node.is_empty() {
         return Ok(CertsReply { nodes: vec![here(node, ask)] });
     }
@@ -33,7 +32,7 @@ pub async fn everywhere(node: &Arc<Node>, request: CertsRequest) -> Result<Certs
     Ok(CertsReply { nodes: answers.into_iter().map(view).collect() })
 }
 
-/// The same on this node alone.
+/// Reports or reloads the certificates of this node.
 pub fn here(node: &Node, ask: CertsCall) -> CertsView {
     let error = match ask.reload {
         true => reload(node).err().unwrap_or_default(),
@@ -57,17 +56,19 @@ pub fn here(node: &Node, ask: CertsCall) -> CertsView {
     view
 }
 
-/// Reads certificates and access file again. What is in force stays if either is not right.
+/// Reloads the certificates and the access file. If either is invalid, the current ones stay in
+/// use.
 ///
 /// # Errors
-/// Which file, and what is wrong with it.
+///
+/// Returns a message that names the invalid file and the problem.
 pub fn reload(node: &Node) -> Result<(), String> {
     let outcome = try_reload(node);
     match &outcome {
-        Ok(what) => node.events.add(Level::Ok, format!("read again: {what}")),
+        Ok(what) => node.events.add(Level::Ok, format!("reloaded {what}")),
         Err(why) => node
             .events
-            .add(Level::Degraded, format!("not read again, what is in force stays: {why}")),
+            .add(Level::Degraded, format!("reload failed; keeping the current certificates and access rules: {why}")),
     }
     outcome.map(|_| ())
 }
@@ -82,20 +83,20 @@ fn try_reload(node: &Node) -> Result<String, String> {
     if let Some(tls) = &security.tls {
         let facts = tls.reload().map_err(|error| error.to_string())?;
         let left = facts.not_after.saturating_sub((clock::now_ms() / 1000) as i64).max(0);
-        what.push(format!("certificate of {}, good for {}", facts.name, span(left as u64)));
+        what.push(format!("certificate for {} (valid for {})", facts.name, span(left as u64)));
     }
     if let Some(access) = access {
         security.access.store(Arc::new(access));
         what.push("access file".into());
     }
     if what.is_empty() {
-        return Ok("nothing, since neither TLS nor an access file is configured".into());
+        return Ok("nothing, because neither TLS nor an access file is configured".into());
     }
     security.was_read();
     Ok(what.join(", "))
 }
 
-/// Says in time that the certificate is about to end, as long as the node runs.
+/// Warns when the node's certificate is about to expire. Runs until the node stops.
 pub async fn watch(node: Arc<Node>) {
     let Some(tls) = node.security.tls.clone() else { return };
     let mut reloads = tls.reloads();
@@ -105,12 +106,13 @@ pub async fn watch(node: Arc<Node>) {
         if left < WARN_BEFORE.as_secs() {
             let name = &tls.now().facts.name;
             let what = format!(
-                "the certificate of {name} ends in {}: put a new one in its place, then kvctl certs reload",
+                "the certificate for {name} expires in {}; replace it, then run: kvctl certs \
+                 reload",
                 span(left)
             );
             node.events.add(Level::Degraded, what);
         }
-        // It may be read again meanwhile.
+        // Check again early if the certificate is reloaded.
         let _ = tokio::time::timeout(WARN_EVERY, reloads.changed()).await;
     }
 }

@@ -1,5 +1,5 @@
-//! Compaction as operators see it: they start it, and ask how it is going. The work is done by the
-//! store.
+//! Admin commands that start a compaction and report its progress. The storage engine does the
+//! work.
 
 use kvd_cluster::node::{Node, survey};
 use kvd_net::errors::Failure;
@@ -7,7 +7,7 @@ use kvd_storage::Compaction;
 use proto::v1::{CompactCall, CompactReply, CompactRequest, CompactView, Level, answer, call};
 use std::sync::Arc;
 
-/// Tells of compactions that end, as long as the node runs.
+/// Records an event whenever a compaction ends. Runs until the node stops.
 pub async fn watch(node: Arc<Node>) {
     let mut compaction = node.store.compaction();
     let mut was_running = false;
@@ -24,13 +24,13 @@ pub async fn watch(node: Arc<Node>) {
 fn told(ended: &Compaction) -> (Level, String) {
     const MIB: u64 = 1024 * 1024;
     if !ended.error.is_empty() {
-        return (Level::Degraded, format!("compaction broke off: {}", ended.error));
+        return (Level::Degraded, format!("compaction failed: {}", ended.error));
     }
     let (before, after) = (ended.bytes_before / MIB, ended.bytes_after / MIB);
-    (Level::Ok, format!("compaction ended: {before} MiB are now {after} MiB"))
+    (Level::Ok, format!("compaction finished: {before} MiB before, {after} MiB after"))
 }
 
-/// Starts compactions, or says how they are going, on every node or on one.
+/// Starts a compaction or reports its progress, on every node or on the node named in the request.
 pub async fn everywhere(
     node: &Arc<Node>,
     request: CompactRequest,
@@ -48,7 +48,7 @@ pub async fn everywhere(
     Ok(CompactReply { nodes: answers.into_iter().map(view).collect() })
 }
 
-/// The same on this node alone.
+/// Starts a compaction or reports its progress on this node.
 pub fn here(node: &Node, ask: CompactCall) -> CompactView {
     if ask.start {
         node.store.compact();
@@ -76,8 +76,8 @@ mod tests {
     fn what_is_told_of_a_compaction_names_what_it_gave_back_or_why_it_broke_off() {
         let ended =
             Compaction { bytes_before: 9 << 20, bytes_after: 2 << 20, ..Default::default() };
-        assert_eq!(told(&ended), (Level::Ok, "compaction ended: 9 MiB are now 2 MiB".into()));
+        assert_eq!(told(&ended), (Level::Ok, "compaction finished: 9 MiB before, 2 MiB after".into()));
         let broken = Compaction { error: "no room".into(), ..ended };
-        assert_eq!(told(&broken), (Level::Degraded, "compaction broke off: no room".into()));
+        assert_eq!(told(&broken), (Level::Degraded, "compaction failed: no room".into()));
     }
 }

@@ -1,6 +1,6 @@
-//! Watches the room on the disk. Past the first watermark the node warns; past the second, or when
-//! its reserve had to go, it takes no client puts, while gets, deletes and repair go on. It comes
-//! back by itself.
+//! Monitors disk usage. Above the first watermark the node warns. Above the second, or once the
+//! reserved space has been released, it rejects client puts but continues to serve gets, deletes
+//! and repair. It recovers automatically when space is freed.
 
 use kvd_cluster::node::Node;
 use kvd_runtime::blocking;
@@ -11,12 +11,12 @@ use std::time::Duration;
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// How full a disk may be, percent.
+/// Disk usage thresholds, in percent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Watermarks {
-    /// From here on it is said.
+    /// The usage at which the node warns.
     pub warn: u8,
-    /// From here on puts are refused.
+    /// The usage at which the node rejects puts.
     pub full: u8,
 }
 
@@ -27,7 +27,7 @@ enum State {
     Full,
 }
 
-/// Looks once a second, as long as the node runs.
+/// Checks disk usage once per second until the node stops.
 pub async fn watch(node: Arc<Node>, watermarks: Watermarks) {
     let mut before = State::Roomy;
     let mut look = tokio::time::interval(LOOK_EVERY);
@@ -35,7 +35,7 @@ pub async fn watch(node: Arc<Node>, watermarks: Watermarks) {
     loop {
         look.tick().await;
         let store = node.store.clone();
-        // Making the reserve again may take a moment.
+        // Recreating the reserved space can block briefly.
         let looked = blocking::spawn(move || (store.tend_reserve(), store.room()));
         let Ok((Ok(reserve), room)) = looked.await else { return }; // the store has stopped
         let now = judge(room, watermarks, reserve);
@@ -43,12 +43,12 @@ pub async fn watch(node: Arc<Node>, watermarks: Watermarks) {
         node.store.set_full(now == State::Full);
         if now != before {
             let (level, what) = match now {
-                State::Roomy => (Level::Ok, "has room again"),
-                State::Filling if before == State::Full => (Level::Ok, "has room for puts again"),
+                State::Roomy => (Level::Ok, "usage is back to normal"),
+                State::Filling if before == State::Full => (Level::Ok, "is no longer full; accepting puts again"),
                 State::Filling => (Level::Degraded, "is filling up"),
-                State::Full => (Level::Critical, "is full: this node takes no puts"),
+                State::Full => (Level::Critical, "is full; this node is rejecting puts"),
             };
-            let reserve = if reserve { "" } else { ", the reserve is in use" };
+            let reserve = if reserve { "" } else { ", reserved space in use" };
             let used = used_percent(room);
             node.events.add(level, format!("disk {what} ({used}% used{reserve})"));
         }
@@ -65,7 +65,7 @@ fn judge(room: Room, watermarks: Watermarks, reserve: bool) -> State {
     }
 }
 
-/// As `df` has it; 0 when unknown.
+/// Returns disk usage as `df` reports it, or 0 if it is unknown.
 fn used_percent(room: Room) -> u64 {
     proto::disk_used_percent(room.usable_bytes(), room.free_bytes).unwrap_or(0)
 }
@@ -80,13 +80,13 @@ mod tests {
         let room = |total_bytes, free_bytes| Room { total_bytes, free_bytes, withheld_bytes: 0 };
         let judged = |total, free| judge(room(total, free), watermarks, true);
         assert_eq!(judged(1000, 160), State::Roomy);
-        assert_eq!(judged(1000, 159), State::Filling, "df says 85%");
+        assert_eq!(judged(1000, 159), State::Filling, "df reports 85%");
         assert_eq!(judged(1000, 60), State::Filling);
-        assert_eq!(judged(1000, 59), State::Full, "df says 95%");
+        assert_eq!(judged(1000, 59), State::Full, "df reports 95%");
         assert_eq!(judged(0, 0), State::Roomy);
         let reserve_is_gone = judge(room(1000, 900), watermarks, false);
         assert_eq!(reserve_is_gone, State::Full);
-        // What is free for others alone is neither used nor free.
+        // Space reserved for other users counts as neither used nor free.
         let withheld = Room { withheld_bytes: 600, ..room(1000, 300) };
         assert_eq!((used_percent(withheld), judge(withheld, watermarks, true)), (25, State::Roomy));
     }

@@ -1,4 +1,4 @@
-//! A node that takes no client requests, and stays a replica.
+//! Draining a node. A drained node rejects client requests but continues to act as a replica.
 
 use kvd_cluster::node::{Node, deadline};
 use kvd_net::errors::{self, Failure};
@@ -6,10 +6,10 @@ use kvd_runtime::clock;
 use proto::v1::{DrainCall, DrainReply, DrainRequest, Level, answer, call};
 use std::sync::Arc;
 
-/// Has a node take no client requests, or take them again.
+/// Drains or undrains the node named in the request.
 pub async fn drain(node: &Arc<Node>, request: DrainRequest) -> Result<DrainReply, Failure> {
     let cluster = node.cluster()?;
-    // One that leaves can be drained too.
+    // A node that is leaving the cluster can also be drained.
     let members = cluster.history.members();
     let member = members.iter().find(|member| member.name == request.node);
     let member = member.ok_or_else(|| errors::node_unknown(&request.node))?;
@@ -17,17 +17,17 @@ pub async fn drain(node: &Arc<Node>, request: DrainRequest) -> Result<DrainReply
     let Some(peer) = cluster.peers.get(&member.uid) else { return Ok(drain_here(node, ask)) };
     match peer.call(call::Body::Drain(ask), 0, deadline(clock::now(), 0)).await {
         Ok(answer::Body::Drain(reply)) => Ok(reply),
-        Ok(_) => Err(errors::internal("a node answered something else")),
+        Ok(_) => Err(errors::internal("unexpected response type from a peer")),
         Err(error) => Err(errors::node_unreachable(&request.node, &error.text())),
     }
 }
 
-/// The same of this node.
+/// Drains or undrains this node.
 pub fn drain_here(node: &Node, ask: DrainCall) -> DrainReply {
     if node.intake.set_drained(ask.on.then(|| node.name())) {
         let text = match ask.on {
-            true => "drained: it takes no client requests, and stays a replica",
-            false => "takes client requests again",
+            true => "drained: rejecting client requests but still serving as a replica",
+            false => "undrained: accepting client requests again",
         };
         node.events.add(Level::Ok, text.to_owned());
     }

@@ -1,18 +1,18 @@
-//! What happened lately, as every node saw it.
+//! The admin command that lists recent events on each node.
 
 use kvd_cluster::node::{Node, survey};
 use kvd_net::errors::Failure;
 use proto::v1::{EventsCall, EventsReply, EventsRequest, NodeEvents, answer, call};
 use std::sync::Arc;
 
-/// What every node remembers, or one.
+/// Returns the recent events of every node, or of the node named in the request.
 pub async fn everywhere(node: &Arc<Node>, request: EventsRequest) -> Result<EventsReply, Failure> {
     let ask = EventsCall { since_ms: request.since_ms };
     let understand = |answer| match answer {
         answer::Body::Events(events) => Some(events),
         _ => None,
     };
-    // A blank node can be asked for its own.
+    // A blank node has no peers, but can still report its own events.
     if node.cluster().is_err() && request.node.is_empty() {
         return Ok(EventsReply { nodes: vec![here(node, ask)] });
     }
@@ -24,7 +24,7 @@ pub async fn everywhere(node: &Arc<Node>, request: EventsRequest) -> Result<Even
     Ok(EventsReply { nodes: answers.into_iter().map(events).collect() })
 }
 
-/// What this node remembers.
+/// Returns the recent events of this node.
 pub fn here(node: &Node, ask: EventsCall) -> NodeEvents {
     let mut events = node.events.since(0);
     events.retain(|event| event.at_ms >= ask.since_ms);

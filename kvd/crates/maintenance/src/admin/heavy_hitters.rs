@@ -1,9 +1,11 @@
-//! Which of very many names come up most often, in little memory: "space-saving" counts, which fade. Pure.
+//! Finds the most frequent items in a stream using bounded memory: the Space-Saving algorithm with
+//! exponential decay. This module does no I/O.
 //!
-//! Of a name that is not counted yet the least counted one gives up its place, and its count: so a count may be
-//! too high, by no more than is known. Whoever has more than one part in `Heavy::room` of all is there.
+//! A new item replaces the item with the lowest count and inherits that count, so a count may be
+//! overestimated by a known amount. Every item whose share of the total exceeds 1 / `capacity` is
+//! guaranteed to be tracked.
 
-/// Counts of the names that come up most often.
+/// Approximate counts of the most frequent items.
 #[derive(Clone, Debug)]
 pub struct Heavy<N> {
     room: usize,
@@ -12,31 +14,31 @@ pub struct Heavy<N> {
     seconds: f64,
 }
 
-/// How often a name came up lately, about.
+/// The estimated recent frequency of one item.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Count<N> {
-    /// The name.
+    /// The item being counted.
     pub name: N,
-    /// As often at most.
+    /// An upper bound on the item's count.
     pub most: f64,
-    /// So much of it may have been others.
+    /// The maximum overestimate in `upper_bound`, inherited from evicted items.
     pub others: f64,
 }
 
 impl<N> Count<N> {
-    /// As often at least.
+    /// Returns a lower bound on the item's count.
     pub fn least(&self) -> f64 {
         self.most - self.others
     }
 }
 
 impl<N: PartialEq> Heavy<N> {
-    /// Counts of no more than `room` names.
+    /// Creates a counter that tracks at most `capacity` items.
     pub fn new(room: usize) -> Self {
         Self { room, counts: Vec::with_capacity(room), all: 0.0, seconds: 0.0 }
     }
 
-    /// A name came up.
+    /// Records one occurrence of an item.
     pub fn add(&mut self, name: N) {
         self.all += 1.0;
         if let Some(count) = self.counts.iter_mut().find(|count| count.name == name) {
@@ -49,11 +51,12 @@ impl<N: PartialEq> Heavy<N> {
         }
     }
 
-    /// Time passes: what was counted `half_life` seconds ago counts for half.
+    /// Decays all counts by `seconds` of elapsed time. A count halves every `half_life` seconds.
     pub fn fade(&mut self, seconds: f64, half_life: f64) {
         let rest = (-seconds / half_life).exp2();
         self.all *= rest;
-        // What a second counts for now, added up: so counts by it are counts a second.
+        // Track elapsed time with the same decay, so that dividing a count by it gives a rate per
+        // second.
         self.seconds = self.seconds * rest + half_life / std::f64::consts::LN_2 * (1.0 - rest);
         for count in &mut self.counts {
             (count.most, count.others) = (count.most * rest, count.others * rest);
@@ -61,17 +64,18 @@ impl<N: PartialEq> Heavy<N> {
         self.counts.retain(|count| count.most >= 0.01);
     }
 
-    /// How often any name came up.
+    /// Returns the decayed total count of all items.
     pub fn all(&self) -> f64 {
         self.all
     }
 
-    /// The same for each second; 0 within the first moments.
+    /// Returns the total rate per second, or 0 until half a second has been observed.
     pub fn per_second(&self) -> f64 {
         if self.seconds < 0.5 { 0.0 } else { self.all / self.seconds }
     }
 
-    /// Names that surely have at least this share of all, the heaviest first.
+    /// Returns the items that are guaranteed to have at least `share` of the total, most frequent
+    /// first.
     pub fn above(&self, share: f64) -> Vec<&Count<N>> {
         let mut above: Vec<&Count<N>> = self
             .counts
@@ -91,7 +95,7 @@ mod tests {
 
     const ROOM: usize = 8;
 
-    /// A name that comes up, or time that passes.
+    /// A step in a test history: an occurrence of an item, or elapsed time.
     #[derive(Clone, Debug)]
     enum Step {
         Name(u8),
@@ -99,7 +103,7 @@ mod tests {
     }
 
     fn steps() -> impl Strategy<Value = Vec<Step>> {
-        // Few names come up often, many rarely.
+        // A few items are frequent and many are rare.
         let step = prop_oneof![
             10 => (0_u8..4).prop_map(Step::Name),
             10 => any::<u8>().prop_map(Step::Name),

@@ -1,7 +1,7 @@
-//! Which groups, or keys, take most of this node's requests: those of clients and those of other nodes. One of
-//! every few is looked at, which costs the others next to nothing.
+//! Detects the keys or key groups that receive most of this node's requests, from both clients and
+//! peers. Requests are sampled, so the overhead is negligible.
 //!
-//! A group lies on its replicas alone, and so does a key: what takes most of them all is not helped by more nodes.
+//! A key or key group is stored only on its replicas, so adding nodes does not relieve a hot spot.
 
 use super::heavy_hitters::Heavy;
 use bytes::Bytes;
@@ -14,32 +14,33 @@ use std::cell::Cell;
 use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// One of so many requests is looked at, by chance: were it each so many-th, a client that asks for its keys in
-/// turn would be seen to ask for one.
+/// On average, one in this many requests is sampled. Sampling is random, because with a fixed
+/// stride a client that cycles through its keys could appear to use only one.
 const LOOKED_AT: u64 = 8;
 
-/// Groups and keys that are counted.
+/// Maximum number of keys and key groups that are tracked.
 const GROUPS_MAX: usize = 64;
 
-/// What was counted so long ago counts for half.
+/// Half-life of the request counts.
 const HALF_LIFE: Duration = Duration::from_secs(10);
 
-/// So many groups are told of at most, from this share of a node's requests on: they go out with every beat.
+/// Maximum number of hot groups that a node reports, because they are sent with every heartbeat.
+/// Only groups with at least `REPORTED_SHARE_MIN` of the node's requests are reported.
 const TOLD_MAX: usize = 8;
 const SHARE_TOLD: f64 = 0.02;
 
-/// A group limits a node that takes this share of its requests, while the node has work for its processors for this
-/// share of the time.
+/// A group is a bottleneck if it receives at least this share of a node's requests while the node's
+/// CPU utilization is at least `BOTTLENECK_CPU_RATIO`.
 const SHARE_LIMITS: f64 = 0.5;
 const BUSY_LIMITS: f64 = 0.6;
 
-/// Between two looks at how busy it is, and at what has faded.
+/// Minimum interval between CPU utilization samples and between decay steps.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// A group of a keyspace, or a key where there are no groups.
+/// A key group, or a single key in a keyspace without groups.
 type Group = (KeyspaceId, Bytes);
 
-/// A process is one node.
+/// The tracker is global because a process runs exactly one node.
 static HOT: LazyLock<Mutex<Hot>> = LazyLock::new(|| {
     let (counts, now) = (Heavy::new(GROUPS_MAX), clock::now());
     Mutex::new(Hot {
@@ -55,19 +56,19 @@ struct Hot {
     busy: Busy,
 }
 
-/// How busy the process is.
+/// The CPU utilization of the process.
 struct Busy {
     at: Instant,
-    /// What its threads had done until then.
+    /// The cumulative busy time of the process's threads at `at`.
     used: Option<Duration>,
-    /// Of what all its processors can do; lately, as counts.
+    /// Utilization as a fraction of all CPUs, decayed with the same half-life as the counts.
     ratio: f64,
 }
 
-/// Notes a request for a key, or for those that begin so. Which one it is, is asked of the few that are looked at.
+/// Records a request for a key or key prefix. `key` is called only if the request is sampled.
 pub fn note(key: impl FnOnce() -> Option<(KeyspaceId, Bytes)>) {
     thread_local! {
-        /// Requests that are still passed over.
+        /// The number of requests to skip before the next sample.
         static PASSED: Cell<u64> = const { Cell::new(0) };
     }
     match PASSED.get() {
@@ -76,12 +77,12 @@ pub fn note(key: impl FnOnce() -> Option<(KeyspaceId, Bytes)>) {
     }
     if let Some((keyspace, key)) = key().filter(|(_, key)| !key.is_empty()) {
         let name = key::group(keyspace, &key).unwrap_or(&key);
-        // A copy: else the whole message that it came in would stay in memory.
+        // Copy the name, because a slice would keep the whole request message in memory.
         hot().counts.add((keyspace, Bytes::copy_from_slice(name)));
     }
 }
 
-/// As of now.
+/// Locks the tracker and decays its counts to the current time.
 fn hot() -> MutexGuard<'static, Hot> {
     let (now, mut hot) = (clock::now(), HOT.lock().unwrap_or_else(PoisonError::into_inner));
     let since = now.saturating_duration_since(hot.faded);
@@ -93,7 +94,7 @@ fn hot() -> MutexGuard<'static, Hot> {
 }
 
 impl Busy {
-    /// It reads files: not for a request to do.
+    /// Samples CPU utilization. This reads files, so it must not be called on the request path.
     fn look(&mut self) {
         let now = clock::now();
         let since = now.saturating_duration_since(self.at);
@@ -112,7 +113,7 @@ impl Busy {
     }
 }
 
-/// What the others are told of it.
+/// Builds the hot-key report that this node sends to its peers.
 pub fn told(cluster: &Cluster) -> v1::Hot {
     let mut hot = hot();
     hot.busy.look();

@@ -1,18 +1,18 @@
-//! What operators see and do: `kvctl` and `kvtop` show it.
+//! Status reports and operator commands, used by `kvctl` and `kvtop`.
 //!
-//! | file | what |
+//! | Module | Contents |
 //! |---|---|
-//! | `status` | what a node says of itself |
-//! | `view` | the cluster as this node sees it |
-//! | `rollcall` | the same, every node asked now |
-//! | `safety` | which node may be stopped, what other quorums would mean |
-//! | `drain` | a node that takes no client requests |
-//! | `disk` | the room on the disk: when puts are refused |
-//! | `compact` | giving back what is free in the database |
-//! | `events` | what happened lately |
-//! | `hot` | which groups and keys take most of the requests |
-//! | `heavy_hitters` | how they are counted |
-//! | `certs` | which certificates are in force, and reading them again |
+//! | `status` | The statistics that a node reports about itself |
+//! | `view` | The cluster view from this node |
+//! | `rollcall` | The cluster view, refreshed by polling every node |
+//! | `safety` | Which nodes are safe to stop, and the effect of other quorum settings |
+//! | `drain` | Draining client requests from a node |
+//! | `disk` | Disk usage monitoring and rejecting puts when the disk is full |
+//! | `compact` | Reclaiming free space in the database |
+//! | `events` | Recent events on each node |
+//! | `hot` | Detection of hot keys and key groups |
+//! | `heavy_hitters` | The counting algorithm behind `hot` |
+//! | `certs` | Certificate status and reloading |
 
 pub mod certs;
 pub mod compact;

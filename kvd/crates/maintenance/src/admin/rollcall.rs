@@ -1,5 +1,6 @@
-//! The cluster as it is now: every node is asked, where other views tell what was last heard. A node
-//! that died counts as up for seconds, and whoever restarts one after the other must not act on that.
+//! Builds an up-to-date cluster view by polling every node, instead of relying on the last
+//! heartbeats. A dead node is still considered up for a few seconds, and a rolling restart must not
+//! act on that stale state.
 
 use super::view;
 use futures_util::future::join_all;
@@ -12,10 +13,12 @@ use proto::v1::{ClusterView, StatsCall, answer, call};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// A node answers at once: all it reads of its disk is how much room there is. One that takes longer is not there for requests either.
+/// Timeout for a node's status response. The only disk access involved is a free space query, so a
+/// node that takes longer cannot serve requests either.
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 
-/// The cluster, with what every node that answers says of itself now, and who does not.
+/// Returns the cluster view with fresh statistics from every node that responds, and marks the
+/// nodes that do not.
 pub async fn view(node: &Node, events_since: u64) -> ClusterView {
     let Ok(cluster) = node.cluster() else { return view::cluster_view(node, events_since) };
     let silent = ask_all(&cluster).await;
@@ -29,8 +32,8 @@ pub async fn view(node: &Node, events_since: u64) -> ClusterView {
     view
 }
 
-/// Has every other node say how it is, and keeps that as what it last said. Returns who does not
-/// answer, and why.
+/// Requests statistics from every peer and stores them as its latest heartbeat. Returns the peers
+/// that did not respond, with the reason.
 async fn ask_all(cluster: &Cluster) -> BTreeMap<Uid, String> {
     let asked = cluster.peers.values().map(|peer| async { Some((peer.uid, ask(peer).await?)) });
     join_all(asked).await.into_iter().flatten().collect()
@@ -43,8 +46,8 @@ async fn ask(peer: &Peer) -> Option<String> {
             peer.answered(*beat);
             None
         }
-        // An older kvd does not know the question. That it says so is what was asked; the rest it
-        // told within the last second.
+        // An older release rejects this call. The rejection proves that the node is alive, and its
+        // last heartbeat is at most a second old.
         Ok(_) | Err(CallError::Refused(_)) => None,
         Err(error) => Some(error.text()),
     }

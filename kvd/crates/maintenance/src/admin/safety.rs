@@ -1,4 +1,4 @@
-//! Which node may be stopped, and what other quorums would mean.
+//! Reports which nodes are safe to stop, and how other quorum settings would affect availability.
 
 use kvd_cluster::node::wire::{count_from_wire, layout_ref, mode_from_wire, mode_to_wire};
 use kvd_cluster::node::{Node, presence};
@@ -9,7 +9,8 @@ use kvd_core::placement::layout::{Change, Keyspace, Mode};
 use kvd_net::errors::{self, Failure};
 use proto::v1::{GetSafetyRequest, NodeSafety, QuorumMeaning, SafetyReply};
 
-/// Which nodes may be stopped, and what other values would mean for a keyspace.
+/// Reports which nodes are safe to stop. If the request names a keyspace, also compares its current
+/// and proposed quorum settings.
 pub fn everything(node: &Node, request: &GetSafetyRequest) -> Result<SafetyReply, Failure> {
     let cluster = node.cluster()?;
     let history = &cluster.history;
@@ -50,7 +51,7 @@ fn otherwise(keyspace: &Keyspace, request: &GetSafetyRequest) -> Result<Keyspace
     let [n, r, w] = [(request.n, keyspace.n), (request.r, keyspace.r), (request.w, keyspace.w)]
         .map(|(asked, now)| count_from_wire(asked, now));
     let other = Keyspace { n, r, w, mode, ..keyspace.clone() };
-    other.check().map_err(|error| errors::argument("that cannot be", error.to_string()))?;
+    other.check().map_err(|error| errors::argument("invalid quorum settings", error.to_string()))?;
     Ok(other)
 }
 
@@ -63,11 +64,11 @@ fn in_words(
     let has_its_n = head.keyspace_by_id(keyspace.id()).is_some_and(|it| it.n == keyspace.n);
     let meaning = match has_its_n {
         true => meaning(history, keyspace, present),
-        // Where the copies of another N would be is for a plan to say.
+        // A different N needs a new placement, so plan the layout that it would produce.
         false => {
             let planned = head.changed(&[Change::SetKeyspace(keyspace.clone())], Vec::new(), None);
             let planned =
-                planned.map_err(|error| errors::argument("that cannot be", error.to_string()))?;
+                planned.map_err(|error| errors::argument("invalid quorum settings", error.to_string()))?;
             meaning(&History::new(planned), keyspace, present)
         }
     };

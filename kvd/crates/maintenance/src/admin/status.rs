@@ -1,4 +1,4 @@
-//! What a node says of itself, to the others with every beat and to whoever asks.
+//! The statistics that a node reports about itself, in every heartbeat and on request.
 
 use crate::admin::hot;
 use crate::rebalance::Moves;
@@ -7,7 +7,7 @@ use crate::repair::scheduler::Repair;
 use proto::histogram;
 use proto::v1::NodeStats;
 
-/// How this node is.
+/// Collects this node's current statistics.
 pub fn status(moves: &Moves, repair: &Repair) -> NodeStats {
     let node = &moves.node;
     let facts = node.store.facts();

@@ -1,4 +1,4 @@
-//! The cluster as this node sees it: what kvctl and kvtop show.
+//! Builds this node's view of the cluster, which kvctl and kvtop display.
 
 use crate::change::ops;
 use crate::repair::partitions::told;
@@ -20,10 +20,10 @@ use proto::v1::{
 };
 use std::collections::BTreeSet;
 
-/// The keyspace whose copies stand for the ring where one is shown.
+/// The keyspace whose placement is used when the ring is summarized for a single keyspace.
 const SHOWN: &str = "default";
 
-/// The cluster, with the events after `events_since`.
+/// Builds the cluster view, including the events after `events_since`.
 pub fn cluster_view(node: &Node, events_since: u64) -> ClusterView {
     let Ok(cluster) = node.cluster() else {
         return blank_view(node, events_since);
@@ -70,7 +70,7 @@ pub fn cluster_view(node: &Node, events_since: u64) -> ClusterView {
     }
 }
 
-/// The whole layout.
+/// Builds a view of the complete layout.
 pub fn layout_view(cluster: &Cluster) -> LayoutView {
     let layout = &cluster.layout;
     let member = |m: &Member| v1::Member {
@@ -106,8 +106,8 @@ fn blank_view(node: &Node, events_since: u64) -> ClusterView {
         observed_at_ms: clock::now_ms(),
         verdict: Some(Verdict {
             level: v1::Level::Degraded.into(),
-            headline: "this node has not been given a cluster".into(),
-            impact: "it serves nothing".into(),
+            headline: "this node does not belong to a cluster yet".into(),
+            impact: "it cannot serve client requests".into(),
             next: proto::shell::INIT.into(),
         }),
         events: node.events.since(events_since),
@@ -122,7 +122,7 @@ fn node_views(node: &Node, cluster: &Cluster, n: u8) -> Vec<NodeView> {
     let all = f64::from(layout.partitions()) * f64::from(n);
     let heard = all_heard(node, cluster);
     let told = all_told(&heard);
-    // Who leaves holds nothing of the newest layout.
+    // A leaving node holds no copies in the newest layout.
     let fair = fair.into_iter().map(|fair| fair.num as f64 / fair.den as f64);
     let placed = copies.into_iter().zip(fair).chain(std::iter::repeat((0, 0.0)));
     parties(cluster)
@@ -153,7 +153,8 @@ fn node_views(node: &Node, cluster: &Cluster, n: u8) -> Vec<NodeView> {
         .collect()
 }
 
-/// Everybody who has a part, the members first: of who leaves the newest layout says nothing.
+/// Returns the members of the newest layout, followed by the leaving nodes, which that layout no
+/// longer lists.
 fn parties(cluster: &Cluster) -> Vec<Member> {
     let layout = &cluster.layout;
     let leaving = cluster.history.members().into_iter();
@@ -170,7 +171,7 @@ fn membership_of(cluster: &Cluster, uid: Uid) -> Membership {
     }
 }
 
-/// A member, and what it last said of itself and when, if that was lately.
+/// A member's ID and name, with its latest statistics and their timestamp if they are recent.
 type Heard = (Uid, String, Option<(NodeStats, u64)>);
 
 fn all_heard(node: &Node, cluster: &Cluster) -> Vec<Heard> {
@@ -185,7 +186,8 @@ fn all_heard(node: &Node, cluster: &Cluster) -> Vec<Heard> {
     heard.collect()
 }
 
-/// What every member told lately of what others lack.
+/// Extracts from each member's recent statistics what it knows about the other members' replication
+/// lag.
 fn all_told(heard: &[Heard]) -> Vec<(Uid, String, Option<Told>)> {
     let of = |(uid, name, stats): &Heard| {
         (*uid, name.clone(), stats.as_ref().map(|(it, at_ms)| told(&it.hints, &it.checks, *at_ms)))
@@ -199,8 +201,8 @@ fn wire_lag(lag: Lag) -> v1::Lag {
     v1::Lag { since_ms, keys, bytes, more, unheard, checked_at_ms, differing }
 }
 
-/// What every other member says of `target`. One that was not heard lately does not agree with
-/// anybody: its word is unknown.
+/// Returns every other member's liveness state for `target`. The state is unknown for a member that
+/// has not reported recently.
 fn seen_by(target: Uid, heard: &[Heard]) -> Vec<SeenBy> {
     let others = heard.iter().filter(|(uid, ..)| *uid != target);
     let say = |(_, name, stats): &Heard| {
@@ -240,7 +242,7 @@ fn peer_view(node: &Node, cluster: &Cluster, peer: &Peer, placed: NodeView) -> N
     let state = opinion.state.settled();
     let why = match (state, opinion.linked) {
         (State::Up, true) => String::new(),
-        (State::Up, false) => format!("{} has no link to it: {}", node.name(), health.why),
+        (State::Up, false) => format!("{} has no connection to it: {}", node.name(), health.why),
         _ => health.why,
     };
     let (beat, stats_at_ms) = health.beat.unzip();
@@ -264,7 +266,7 @@ fn peer_view(node: &Node, cluster: &Cluster, peer: &Peer, placed: NodeView) -> N
     }
 }
 
-/// What the verdict goes by, in names.
+/// Collects the member names by condition, as input for the health summary.
 fn members(nodes: &[NodeView], present: &Present) -> Members {
     let those = |is_so: &dyn Fn(Uid) -> bool| {
         let up = nodes.iter().filter_map(|node| Some((node, Uid::from_slice(&node.uid)?)));
@@ -280,7 +282,8 @@ fn members(nodes: &[NodeView], present: &Present) -> Members {
     }
 }
 
-/// Whether a node takes no requests because it is on its way out: nobody is to undrain it.
+/// Returns whether a node rejects requests because it is stopping or leaving, in which case the
+/// operator should not be advised to undrain it.
 fn is_going(nodes: &[NodeView], uid: Uid) -> bool {
     let node = nodes.iter().find(|node| node.uid[..] == uid.to_bytes());
     node.is_some_and(|node| {
@@ -315,10 +318,10 @@ fn keyspace_views(keyspaces: &[(&Keyspace, Margins)]) -> Vec<KeyspaceView> {
     views
 }
 
-/// An operation that stands still is nothing that is well, though all is served.
+/// Marks the cluster as degraded if an operation is stalled, even though requests are still served.
 fn with_stuck(mut verdict: Verdict, ops: &[OpSummary]) -> Verdict {
     let Some(op) = ops.iter().find(|op| op.stuck.is_some()) else { return verdict };
-    verdict.headline += &format!("; {} stands still", op.id);
+    verdict.headline += &format!("; {} is stalled", op.id);
     if verdict.level() == v1::Level::Ok {
         verdict.set_level(v1::Level::Degraded);
     }
@@ -328,7 +331,8 @@ fn with_stuck(mut verdict: Verdict, ops: &[OpSummary]) -> Verdict {
     verdict
 }
 
-/// Nor is a node whose requests are mostly for one group: more nodes would not help it.
+/// Marks the cluster as degraded if one key or key group is a node's bottleneck, because adding
+/// nodes would not help.
 fn with_hot(mut verdict: Verdict, nodes: &[NodeView]) -> Verdict {
     let up = nodes.iter().filter(|node| node.state() == NodeState::Up);
     let mut hot = up.filter_map(|node| {
@@ -339,7 +343,7 @@ fn with_hot(mut verdict: Verdict, nodes: &[NodeView]) -> Verdict {
     let what = if hot.is_group { "group" } else { "key" };
     let percent = hot.share_ratio * 100.0;
     verdict.headline += &format!(
-        "; {name} is busy with one {what} of {}: {percent:.0}% of its requests",
+        "; {name} has a hot {what} in {}: {percent:.0}% of its requests",
         hot.keyspace
     );
     if verdict.level() == v1::Level::Ok {
@@ -380,7 +384,7 @@ mod tests {
         assert_eq!(with_stuck(ok(), &[op(None)]), ok());
         let verdict = with_stuck(ok(), &[op(Some(v1::Stuck::default()))]);
         assert_eq!(verdict.level(), v1::Level::Degraded);
-        assert_eq!(verdict.headline, "all 4 nodes up; op-1 stands still");
+        assert_eq!(verdict.headline, "all 4 nodes up; op-1 is stalled");
         assert!(verdict.next.contains("kvctl ops show op-1"));
     }
     #[test]
@@ -405,7 +409,7 @@ mod tests {
         assert_eq!(with_hot(ok(), &[node(NodeState::Down, true)]), ok());
         let verdict = with_hot(ok(), &[node(NodeState::Up, true)]);
         assert_eq!(verdict.level(), v1::Level::Degraded);
-        let said = "; n3 is busy with one group of events: 71% of its requests";
+        let said = "; n3 has a hot group in events: 71% of its requests";
         assert_eq!((verdict.headline.as_str(), verdict.next.as_str()), (said, "kvctl hot"));
     }
 }

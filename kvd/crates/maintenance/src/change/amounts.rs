@@ -1,4 +1,5 @@
-//! How much moves from one layout to another, and whether there is room for it.
+//! Estimates how much data a layout change moves, and checks that the receiving nodes have space
+//! for it.
 
 use kvd_cluster::membership::forming::Disk;
 use kvd_cluster::node::{Cluster, Node, survey};
@@ -10,23 +11,23 @@ use proto::v1::{KeyspaceSize, NodeSizes, NodeStats, SizesCall, answer, call};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Records take so many times their bytes on a disk, at most: pages of the database are not full, and some
-/// are free.
+/// Upper bound on space amplification, the ratio of disk usage to record bytes. Database pages are
+/// partly filled, and some are free.
 const ON_DISK_MAX: f64 = 2.5;
 
-/// What is known of how much there is.
+/// Estimates of the data sizes and disk usage in the cluster.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Sizes {
-    /// Bytes of one copy of everything in a keyspace, about.
+    /// The estimated size of one full copy of each keyspace, in bytes.
     rings: BTreeMap<KeyspaceId, u64>,
-    /// Bytes of each node's disk, and of those, used.
+    /// The total and used bytes of each node's disk.
     pub disks: BTreeMap<Uid, Disk>,
-    /// How many times their bytes records take on the disks there are; 0: not known.
+    /// The measured ratio of disk usage to record bytes, or 0 if it is unknown.
     on_disk: f64,
 }
 
 impl Sizes {
-    /// Has every node say how much it holds. Who does not answer is left out.
+    /// Collects data sizes from every node. Nodes that do not respond are left out.
     pub(super) async fn ask(node: &Arc<Node>, cluster: &Cluster) -> Self {
         let understand = |answer| match answer {
             answer::Body::Sizes(sizes) => Some(sizes),
@@ -54,13 +55,13 @@ impl Sizes {
         Self { rings: rings(&cluster.layout, &told), disks: disks.collect(), on_disk }
     }
 
-    /// And the disks of nodes that come.
+    /// Adds the disks of joining nodes.
     pub(super) fn with_newcomers(mut self, disks: &BTreeMap<Uid, Disk>) -> Self {
         self.disks.extend(disks);
         self
     }
 
-    /// Bytes of records that a member holds by a layout.
+    /// Returns the estimated record bytes that a member holds under `layout`.
     pub(super) fn held_by(&self, uid: Uid, layout: &Layout) -> u64 {
         let Some(slot) = layout.slot(uid) else { return 0 };
         let of_keyspace = |(id, bytes): (&KeyspaceId, &u64)| {
@@ -71,19 +72,20 @@ impl Sizes {
         self.rings.iter().filter_map(of_keyspace).sum()
     }
 
-    /// What records of so many bytes take on a disk.
+    /// Returns the estimated disk space needed for `bytes` of records.
     pub(super) fn on_disk(&self, bytes: u64) -> u64 {
         let times = if self.on_disk == 0.0 { ON_DISK_MAX } else { self.on_disk };
         (bytes as f64 * times.clamp(1.0, ON_DISK_MAX)) as u64
     }
 }
 
-/// So many of 2^`bits` partitions.
+/// Returns the share of `ring` bytes that falls on `partitions` out of 2^`bits` partitions.
 fn part(ring: u64, partitions: u32, bits: u32) -> u64 {
     ((u128::from(ring) * u128::from(partitions)) >> bits) as u64
 }
 
-/// One copy of everything, by what members hold of it and how many copies that is.
+/// Estimates the size of one full copy of each keyspace from the sizes that members report and the
+/// number of partition copies they hold.
 fn rings(layout: &Layout, told: &[(Uid, NodeSizes)]) -> BTreeMap<KeyspaceId, u64> {
     let mut rings = BTreeMap::new();
     for (id, keyspace) in layout.keyspaces() {
@@ -100,29 +102,29 @@ fn rings(layout: &Layout, told: &[(Uid, NodeSizes)]) -> BTreeMap<KeyspaceId, u64
     rings
 }
 
-/// How much this node holds.
+/// Returns the size of each keyspace on this node.
 pub async fn here(node: &Node) -> NodeSizes {
     let store = node.store.clone();
     let sizes = blocking::spawn(move || store.sizes()).await;
-    // A store that has stopped holds nothing any more.
+    // Report no data if the store has stopped.
     let sizes = sizes.ok().and_then(Result::ok).unwrap_or_default();
     let keyspaces = sizes.into_iter().map(|(id, bytes)| KeyspaceSize { keyspace: id.0, bytes });
     NodeSizes { keyspaces: keyspaces.collect() }
 }
 
-/// What differs between two layouts.
+/// The data movement between two layouts.
 #[derive(Debug, Default)]
 pub(super) struct Moved {
-    /// Copies that each node gets.
+    /// The number of partition copies that each node receives.
     pub arriving: BTreeMap<Uid, u32>,
-    /// And how many bytes that is, about.
+    /// The estimated number of bytes that each node receives.
     pub bytes: BTreeMap<Uid, u64>,
-    /// Partitions of keyspaces whose replicas or quorums change.
+    /// The number of (keyspace, partition) pairs whose replicas or quorums change.
     pub transitions: u64,
 }
 
 impl Moved {
-    /// From one layout to the next.
+    /// Computes the data movement from `before` to `after`.
     pub(super) fn between(before: &Layout, after: &Layout, sizes: &Sizes) -> Self {
         let mut moved = Self::default();
         let bits = before.partition_bits().max(after.partition_bits());
@@ -146,7 +148,8 @@ impl Moved {
             let ring = sizes.rings.get(id).copied().unwrap_or(0);
             for (uid, copies) in arriving {
                 *moved.bytes.entry(uid).or_default() += part(ring, copies, bits);
-                // A copy of a table is one, whatever keyspaces are in it.
+                // Keyspaces with the same N share a placement table, so count each table's copies
+                // only once.
                 *moved.arriving.entry(uid).or_default() += if counts { copies } else { 0 };
             }
         }
@@ -154,7 +157,7 @@ impl Moved {
     }
 }
 
-/// What a node gets has to fit on its disk, with a tenth of what is free to spare.
+/// Checks that the data each node receives fits into 90% of its free disk space.
 pub(super) fn check_room(
     cluster: &Cluster,
     child: &Layout,
@@ -168,8 +171,8 @@ pub(super) fn check_room(
             let name = child.member(*uid).map(|member| member.name.clone());
             let name = name.unwrap_or_else(|| cluster.name_of(*uid));
             let (free, comes) = (free >> 20, comes >> 20);
-            let why = format!("{name} would get {comes} MiB, and has {free} MiB free");
-            return Err(errors::plan_refused(why, "more nodes, or larger disks"));
+            let why = format!("{name} would receive {comes} MiB, but has only {free} MiB free");
+            return Err(errors::plan_refused(why, "add more nodes or use larger disks"));
         }
     }
     Ok(())
@@ -189,7 +192,7 @@ mod tests {
         layout.members().iter().map(|member| (member.uid, sizes.clone())).collect()
     }
 
-    /// Three nodes with a copy of everything each, and a fourth: it gets a quarter of the copies.
+    /// Adding a fourth node to three full replicas gives it a quarter of the copies.
     #[test]
     fn what_moves_is_counted_in_bytes_of_records() {
         let before = layout(&[1, 1, 1], 1);
@@ -203,7 +206,7 @@ mod tests {
         assert_eq!(moved.bytes.keys().collect::<Vec<_>>(), [&fourth.uid]);
         assert_eq!(moved.bytes[&fourth.uid], sizes.held_by(fourth.uid, &after));
         assert!(moved.bytes[&fourth.uid].abs_diff(3 * MIB) < MIB / 10, "{moved:?}");
-        // One that does not tell changes nothing of it.
+        // The estimate is the same if one node does not report.
         let some = rings(&before, &told(&before, 4 * MIB)[1..]);
         assert_eq!(some, sizes.rings);
     }

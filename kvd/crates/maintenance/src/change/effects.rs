@@ -1,5 +1,5 @@
-//! What changes would do: how many copies move and how long that takes, what is lost with nodes that are
-//! dead, and what to look at before.
+//! Computes the effects of a plan: how many copies move, how long that takes, what data is lost
+//! with dead nodes, and the warnings to review before applying it.
 
 use super::Planner;
 use super::amounts::{Moved, Sizes, check_room};
@@ -18,21 +18,22 @@ use proto::v1::{self, Plan, PlanLoss, PlanNode};
 use sha2::{Digest, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Above this a plan says how full a disk would be.
+/// The projected disk usage above which a plan includes a warning.
 const DISK_HIGH_RATIO: f64 = 0.85;
 
-/// Changing sets of replicas takes at least so long.
+/// The minimum time that a layout transition takes, in seconds.
 const TRANSITION_SECONDS: u64 = 5;
 
-/// Nodes that lack what a dead one has, at most, of which a plan says since when.
+/// Maximum number of nodes that a plan lists individually as being behind a dead node.
 const GAPS_SHOWN: usize = 3;
 
 const FORCE_DATA_LOSS: &str = "data-loss";
 
-/// Of a linearizable keyspace no majority is left: beyond a broken network one may live on, and decide as well.
+/// The `--force` value required if a linearizable keyspace has no majority left. The missing
+/// majority may still be running across a network partition and accepting writes.
 const FORCE_SECOND_MAJORITY: &str = "second-majority";
 
-/// The plan of a change that leads to the layout `child`.
+/// Builds the plan for a change that produces the layout `child`.
 pub(super) fn describe(
     planner: &Planner,
     (cluster, sizes): (&Cluster, Sizes),
@@ -65,7 +66,7 @@ pub(super) fn describe(
         Change::DropKeyspace(id) => layout.keyspace_by_id(*id),
         _ => None,
     });
-    let dropped = dropped.map(|it| format!("all that is in keyspace {} is lost", it.name));
+    let dropped = dropped.map(|it| format!("all data in keyspace {} will be lost", it.name));
     let dropped: Vec<String> = dropped.collect();
     let loses = !losses.is_empty() || !dropped.is_empty();
     warnings.extend(dropped);
@@ -93,26 +94,27 @@ pub(super) fn describe(
     let spread = shown.min(child.spread());
     let asks_for = |change: &Change| matches!(change, Change::Spread(_));
     if zones.len() < spread.into() && intent.changes.iter().any(asks_for) {
-        let why = format!("copies were to be in {spread} zones, and there are {}", zones.len());
-        return Err(errors::plan_refused(why, "nodes in more zones first, or a smaller spread"));
+        let why = format!("the requested spread is {spread} zones, but the cluster has only {}", zones.len());
+        return Err(errors::plan_refused(why, "add nodes in more zones first, or choose a smaller spread"));
     }
     if zones.len() < zones_now.len().min(spread.into()) {
         let left = zones.len();
         let noun = if left == 1 { "zone is" } else { "zones are" };
-        warnings.push(format!("copies are to be in {spread} zones, and {left} {noun} left"));
+        warnings.push(format!("copies should span {spread} zones, but only {left} {noun} left"));
     }
     if child.spread() != layout.spread() && fullest(child.spread()) > 1.1 {
         warnings.push(format!(
-            "with a spread over {} zones a node would hold {:.2} times what its weight says",
+            "with a spread of {} zones, one node would hold {:.2} times its fair share",
             child.spread(),
             fullest(child.spread())
         ));
     }
     if cluster.history.control().paused && moved.transitions > 0 {
         warnings.push(match intent.cancels.is_empty() {
-            true => "moves are paused, and so is this until they are resumed: kvctl ops resume OP"
+            true => "rebalancing is paused, so this operation will wait until you run: kvctl ops \
+                 resume OP"
                 .into(),
-            false => "moves are paused, and go on with this".into(),
+            false => "rebalancing is paused; applying this plan resumes it".into(),
         });
     }
     let (up, history) = (presence::up(&planner.node, cluster), &cluster.history);
@@ -167,7 +169,7 @@ fn plan_nodes(cluster: &Cluster, child: &Layout, moved: &Moved, sizes: &Sizes) -
     for uid in all {
         let (was, is) = (layout.member(uid), child.member(uid));
         let Some(member) = is.or(was) else { continue };
-        // As partitions are counted afterwards.
+        // Scale to the new layout's partition count.
         let (before, after) = (copies(layout, uid) * finer, copies(child, uid));
         let disk = sizes.disks.get(&uid).filter(|(total, _)| *total > 0);
         let (held, holds) = (sizes.held_by(uid, layout), sizes.held_by(uid, child));
@@ -196,7 +198,7 @@ fn plan_nodes(cluster: &Cluster, child: &Layout, moved: &Moved, sizes: &Sizes) -
     nodes
 }
 
-/// What a member should hold, of all copies.
+/// Returns a member's fair share of all copies, based on its weight.
 fn fair_ratio(layout: &Layout, uid: Uid) -> f64 {
     let Some(slot) = layout.slot(uid) else { return 0.0 };
     let (mut fair, mut total) = (0.0, 0.0);
@@ -208,7 +210,7 @@ fn fair_ratio(layout: &Layout, uid: Uid) -> f64 {
     fair / total
 }
 
-/// Whether every partition touches as many zones as it must.
+/// Returns whether the replicas of every partition span the required number of zones.
 fn is_spread(layout: &Layout) -> bool {
     let zones: BTreeSet<&String> = layout.members().iter().map(|member| &member.zone).collect();
     layout.tables().keys().all(|n| {
@@ -220,8 +222,9 @@ fn is_spread(layout: &Layout) -> bool {
     })
 }
 
-/// What goes with the dead: where fewer replicas are left than together have every write that W of
-/// all acknowledged, and where all that are left are known to lack something.
+/// Computes the data lost with the dead nodes. Data is at risk where too few replicas remain to
+/// cover every write acknowledged by W replicas, and where all remaining replicas are known to be
+/// behind.
 fn losses(
     node: &Node,
     cluster: &Cluster,
@@ -243,21 +246,22 @@ fn losses(
         if gone + thin + ahead > 0 {
             if gone > 0 {
                 warnings.push(format!(
-                    "{gone} partitions of keyspace {} have no live copy but those of {names}: all \
-                     in them is lost",
+                    "{gone} partitions of keyspace {} have no live copy outside {names}; all of \
+                     their data will be lost",
                     keyspace.name
                 ));
             }
             if thin > 0 {
                 warnings.push(format!(
-                    "in {thin} partitions of keyspace {} a write that only {names} acknowledged \
-                     (W={}) is lost",
+                    "in {thin} partitions of keyspace {}, writes acknowledged only by {names} \
+                     (W={}) will be lost",
                     keyspace.name, keyspace.w
                 ));
             }
             if ahead > 0 {
                 warnings.push(format!(
-                    "in {ahead} partitions of keyspace {} what only {names} has is lost",
+                    "in {ahead} partitions of keyspace {}, writes stored only on {names} will be \
+                     lost",
                     keyspace.name
                 ));
             }
@@ -271,7 +275,8 @@ fn losses(
     (losses, warnings)
 }
 
-/// Linearizable keyspaces of which the dead, with others that are not there, are a majority.
+/// Returns a warning for each linearizable keyspace in which some partitions have no majority of
+/// replicas that are up and not declared dead.
 fn without_majority(
     cluster: &Cluster,
     intent: &Intent,
@@ -293,8 +298,8 @@ fn without_majority(
         let lost = (0..layout.partitions()).filter(|it| !has_majority(it)).count();
         (lost > 0).then(|| {
             format!(
-                "in {lost} partitions of linearizable keyspace {} no majority is left: should the others live \
-                 on beyond a broken network, both sides decide, and one side's writes are lost",
+                "in {lost} partitions of linearizable keyspace {}, no majority is left; if the other nodes are \
+                 still running across a network partition, both sides will accept writes and one side's writes will be lost",
                 keyspace.name
             )
         })
@@ -302,7 +307,7 @@ fn without_majority(
     keyspaces.filter_map(in_words).collect()
 }
 
-/// Since when the others may lack what the dead have: a line for each of these.
+/// Returns one warning per dead node, stating when the other nodes were last in sync with it.
 fn gaps_in_words(cluster: &Cluster, gaps: &BTreeMap<(Uid, Uid), Gap>) -> Vec<String> {
     let now_ms = clock::now_ms();
     let mut of_each: BTreeMap<Uid, Vec<(Uid, Gap)>> = BTreeMap::new();
@@ -311,27 +316,27 @@ fn gaps_in_words(cluster: &Cluster, gaps: &BTreeMap<(Uid, Uid), Gap>) -> Vec<Str
     }
     let in_words = |(dead, mut gaps): (Uid, Vec<(Uid, Gap)>)| {
         let dead = cluster.name_of(dead);
-        gaps.sort_by_key(|(of, gap)| (gap.matched_at_ms, *of)); // the longest ago first
+        gaps.sort_by_key(|(of, gap)| (gap.matched_at_ms, *of)); // oldest sync first
         let one = |(of, gap): &(Uid, Gap)| match (gap.matched_at_ms, gap.by) {
             (Some(at_ms), _) => {
                 let ago = duration(now_ms.saturating_sub(at_ms));
-                format!("{} was last found level with {dead} {ago} ago", cluster.name_of(*of))
+                format!("{} was last verified in sync with {dead} {ago} ago", cluster.name_of(*of))
             }
             (None, Evidence::Silence) => {
-                format!("{} has not heard {dead} since it started", cluster.name_of(*of))
+                format!("{} has received nothing from {dead} since it started", cluster.name_of(*of))
             }
-            (None, _) => format!("{} was not found level with {dead} yet", cluster.name_of(*of)),
+            (None, _) => format!("{} has not yet been verified in sync with {dead}", cluster.name_of(*of)),
         };
         let known: Vec<String> = gaps.iter().take(GAPS_SHOWN).map(one).collect();
         let more = match gaps.len().saturating_sub(GAPS_SHOWN) {
             0 => String::new(),
-            more => format!(", and {more} more lack something"),
+            more => format!(", and {more} more nodes are behind"),
         };
         let since = match gaps.iter().all(|(_, gap)| gap.matched_at_ms.is_some()) {
-            true => "took since then",
-            false => "has",
+            true => "has accepted since then",
+            false => "holds",
         };
-        format!("{}{more}: what only {dead} {since} is lost with it", known.join(", "))
+        format!("{}{more}: writes that only {dead} {since} will be lost", known.join(", "))
     };
     of_each.into_iter().map(in_words).collect()
 }

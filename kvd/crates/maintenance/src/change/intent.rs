@@ -1,4 +1,5 @@
-//! What changes ask for, in words too, and how they are undone.
+//! Validates the requested changes and resolves them into layout changes, descriptions and undo
+//! steps.
 
 use super::{Planner, ops};
 use crate::repair::partitions;
@@ -20,23 +21,25 @@ use proto::v1::{self, NewMember, RemoveNode, ReplaceNode, SetKeyspace, SetNode, 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Changes in one plan, at most.
+/// Maximum number of changes in one plan.
 const CHANGES_MAX: usize = 1024;
 
-/// Changes understood: what to do, in words, and how it is undone.
+/// A validated set of changes, with their descriptions and undo steps.
 #[derive(Default)]
 pub(super) struct Intent {
     pub changes: Vec<Change>,
     pub lines: Vec<String>,
     pub undo: Vec<v1::Change>,
-    /// Of nodes that come, their disks.
+    /// The disk capacity and usage of each joining node.
     pub disks: BTreeMap<Uid, Disk>,
     /// The names and protocol levels of joining nodes.
     pub levels: Vec<(String, Level)>,
-    /// Nodes that go without giving anything away, and what others are known to lack of theirs.
+    /// The nodes that are removed without handing off their data. `gaps` records what other nodes
+    /// are known to be missing from them.
     pub dead: Vec<Uid>,
     pub gaps: BTreeMap<(Uid, Uid), Gap>,
-    /// The operation under way that is changed back, and tables from before it.
+    /// The in-progress operation that this plan cancels, if any. `base` then holds the placement
+    /// tables to plan from.
     pub cancels: String,
     pub base: Option<(Vec<Member>, BTreeMap<u8, Table>)>,
 }
@@ -66,13 +69,13 @@ pub(super) async fn understand(
     asked: &[v1::Change],
 ) -> Result<Intent, Failure> {
     if asked.is_empty() || asked.len() > CHANGES_MAX {
-        let why = format!("a plan has 1 to {CHANGES_MAX} changes, not {}", asked.len());
-        return Err(errors::argument("the plan is not allowed", why));
+        let why = format!("a plan must have between 1 and {CHANGES_MAX} changes, got {}", asked.len());
+        return Err(errors::argument("invalid plan", why));
     }
     let (node, mut intent) = (&planner.node, Intent::default());
     for change in asked {
         let Some(change) = &change.change else {
-            return Err(errors::argument("a change is unknown", "a newer kvctl made it"));
+            return Err(errors::argument("unknown change type", "the plan was created by a newer version of kvctl"));
         };
         match change {
             change::Change::Undo(op) => {
@@ -151,7 +154,7 @@ async fn understand_one(
         change::Change::SetKeyspace(asked) => set_keyspace(cluster, asked, intent)?,
         change::Change::DropKeyspace(name) => {
             let keyspace = cluster.keyspace(name)?;
-            intent.lines.push(format!("- keyspace {name}, and all that is in it"));
+            intent.lines.push(format!("- keyspace {name} and all its data"));
             intent.undo.push(wire(change::Change::CreateKeyspace(keyspace_to_wire(keyspace))));
             intent.changes.push(Change::DropKeyspace(keyspace.id()));
         }
@@ -164,13 +167,14 @@ async fn understand_one(
             intent.changes.push(Change::Spread(spread));
         }
         change::Change::Undo(_) | change::Change::Cancel(_) => {
-            return Err(errors::argument("an undo within an undo", ""));
+            return Err(errors::argument("an undo cannot contain another undo or a cancel", ""));
         }
     }
     Ok(())
 }
 
-/// The node at an address, as a member: blank, or one that is just leaving and is to stay.
+/// Resolves the node at an address to a new member. The node must be blank, or a leaving member
+/// that is being added back.
 async fn newcomer(
     node: &Arc<Node>,
     cluster: &Cluster,
@@ -186,14 +190,14 @@ async fn newcomer(
         return Ok(Member { name, zone, weight, ..member });
     }
     let mut found = forming::identify_all(node, std::slice::from_ref(asked)).await?;
-    let found = found.pop().ok_or_else(|| errors::internal("a node was asked and none answered"));
+    let found = found.pop().ok_or_else(|| errors::internal("no identify response from the new node"));
     let Candidate { member, disk, level } = found?;
     intent.levels.push((member.name.clone(), level));
     intent.disks.insert(member.uid, disk);
     Ok(member)
 }
 
-/// Who is to go.
+/// Resolves the node to remove, and checks that it is down if `dead` is set and up otherwise.
 fn leaver(
     node: &Arc<Node>,
     cluster: &Cluster,
@@ -204,7 +208,7 @@ fn leaver(
         |uid: &Uid| *uid == node.uid || cluster.peers.get(uid).is_some_and(|peer| peer.is_usable());
     let found = match cluster.layout.member_named(name) {
         Some(member) => (member.uid, Some(member.clone())),
-        // It is leaving already, and died over it.
+        // The node is already leaving, and died before it finished.
         None if dead => {
             let is_one = |(uid, it): &(&Uid, &Removed)| {
                 it.name == name && !it.lost && cluster.peers.contains_key(uid)
@@ -217,11 +221,11 @@ fn leaver(
     match (dead, is_up(&found.0)) {
         (true, true) => Err(errors::plan_refused(
             format!("{name} is up"),
-            "without --dead it gives away what it holds; or stop it first",
+            "omit --dead so that it hands off its data, or stop it first",
         )),
         (false, false) => Err(errors::plan_refused(
-            format!("{name} is not up, and cannot give away what it holds"),
-            "start it; or with --dead, and see in the plan what is lost",
+            format!("{name} is not up and cannot hand off its data"),
+            "start the node, or use --dead and review the data loss in the plan",
         )),
         _ => Ok(found),
     }
@@ -261,8 +265,8 @@ fn set_keyspace(
     let before = cluster.keyspace(&asked.name)?;
     let mode = mode_from_wire(asked.mode, before.mode);
     if asked.mode() == v1::Mode::Linearizable && !before.is_linearizable() {
-        let why = "its values are not decided by a majority, and cannot be afterwards";
-        return Err(errors::argument("the mode of a keyspace stays linearizable, or other", why));
+        let why = "its existing values were not committed through consensus";
+        return Err(errors::argument("an existing keyspace cannot be made linearizable", why));
     }
     let n = count_from_wire(asked.n, before.n);
     let majority = before.is_linearizable().then_some(n / 2 + 1);
@@ -287,15 +291,15 @@ fn set_keyspace(
 async fn undo_of(node: &Arc<Node>, op: &str) -> Result<Vec<change::Change>, Failure> {
     let (_, note) = ops::note(node, op)?.ok_or_else(|| errors::op_unknown(op))?;
     if note.undo.is_empty() {
-        let why = format!("{op} changed nothing that can be changed back");
-        return Err(errors::plan_refused(why, "another plan"));
+        let why = format!("{op} made no changes that can be undone");
+        return Err(errors::plan_refused(why, "create a new plan instead"));
     }
-    // The last change first.
+    // Undo the changes in reverse order.
     Ok(note.undo.into_iter().rev().filter_map(|undo| undo.change).collect())
 }
 
-/// Undoes an operation under way. What has not been moved by it is planned from where it still is,
-/// so that it stays there.
+/// Plans the cancellation of an operation in progress. Partitions that it has not moved yet are
+/// planned from their current location, so they stay in place.
 async fn cancel(
     node: &Arc<Node>,
     cluster: &Cluster,
@@ -308,7 +312,7 @@ async fn cancel(
     let before = of_op.and_then(|layout| layout.parents().first());
     let before = before.and_then(|id| history.layouts().iter().find(|it| it.id() == *id));
     let Some(before) = before else {
-        let why = format!("{op} is done");
+        let why = format!("{op} has already completed");
         let (op, file) = (ops::name_of(id), format!("{}-undo.json", ops::name_of(id)));
         let undo = format!("kvctl plan create --undo {op} --out {file}");
         return Err(errors::plan_refused(why, &undo));
@@ -322,8 +326,9 @@ async fn cancel(
     Ok(())
 }
 
-/// Tables of where copies can be read now: as before the operation where it has not flipped a
-/// partition, and as in the newest layout elsewhere. Slots are positions in all members together.
+/// Returns placement tables that describe where copies can currently be read. They match the layout
+/// before the operation for partitions that it has not flipped, and the newest layout for the rest.
+/// Slots index into the returned member list.
 fn where_copies_are(
     history: &History,
     before: &Layout,
@@ -354,9 +359,9 @@ fn where_copies_are(
     (members, tables)
 }
 
-// === words ===
+// === Conversions and descriptions ===
 
-/// A change as it travels.
+/// Wraps a change in its protobuf message.
 pub(super) fn wire(change: change::Change) -> v1::Change {
     v1::Change { change: Some(change) }
 }
@@ -382,7 +387,7 @@ fn dead_text(dead: bool) -> &'static str {
     if dead { " (dead)" } else { "" }
 }
 
-/// A keyspace and its quorums, for people.
+/// Formats a keyspace's name, quorum settings and mode for display.
 pub(super) fn quorum_text(keyspace: &Keyspace) -> String {
     let mode = match keyspace.mode {
         _ if keyspace.is_linearizable() => "linearizable",

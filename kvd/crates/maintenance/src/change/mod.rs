@@ -1,12 +1,13 @@
-//! Changing the cluster: plans say what changes would do, operations how far they are.
+//! Cluster changes. A plan previews the effects of a change, and an operation tracks an applied
+//! plan.
 //!
-//! | file | what |
+//! | Module | Contents |
 //! |---|---|
-//! | `plans` | making a plan, and applying it if that is still what it does |
-//! | `intent` | what changes ask for, and how they are undone |
-//! | `effects` | what they would do: copies, time, losses |
-//! | `amounts` | how much moves, and whether there is room for it |
-//! | `ops` | plans that were applied, and how far they are |
+//! | `plans` | Creating a plan, and applying it if it is still current |
+//! | `intent` | Validating the requested changes and deriving their undo steps |
+//! | `effects` | Estimating the effects: copies moved, duration and data loss |
+//! | `sizes` | Estimating data volumes and checking disk space |
+//! | `ops` | Tracking the progress of applied plans |
 
 mod amounts;
 mod effects;
@@ -21,12 +22,12 @@ use crate::repair::scheduler::Repair;
 use kvd_cluster::node::Node;
 use std::sync::Arc;
 
-/// What plans are made from.
+/// The node state that plans are computed from.
 pub struct Planner {
     /// This node.
     pub node: Arc<Node>,
-    /// What it knows of copies that move.
+    /// The rebalancer, which knows the transfers in progress.
     pub moves: Arc<Moves>,
-    /// And of copies that lack something.
+    /// The repair scheduler, which knows which replicas are out of sync.
     pub repair: Arc<Repair>,
 }

@@ -1,5 +1,5 @@
-//! Operations: plans that were applied, and how far they are. Every node reckons that from what it
-//! knows of the layouts, and asks the members how their copies come along.
+//! Operations, which are applied plans, and their progress. Any node can compute the progress from
+//! its layout history and the transfer status that it requests from the members.
 
 use crate::rebalance::{ATTENTION_AFTER, Moves};
 use kvd_cluster::membership::exchange;
@@ -18,22 +18,22 @@ use proto::v1::{
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// What an operation's layout says of it, if it is one.
+/// Returns the operation metadata stored in a layout, if an operation created it.
 fn note_in(layout: &Layout) -> Option<Note> {
     (!layout.note().is_empty()).then(|| note_of(layout.note()))
 }
 
-/// What a layout says of the operation that made it.
+/// Decodes the operation metadata stored in a layout.
 pub fn note_of(bytes: &[u8]) -> Note {
-    Note::decode(bytes).unwrap_or_default() // a newer kvd's: nothing is said of it
+    Note::decode(bytes).unwrap_or_default() // metadata from a newer release may not decode
 }
 
-/// The name of the operation that made this layout.
+/// Returns the ID of the operation that created this layout.
 pub fn name_of(id: LayoutId) -> String {
     format!("op-{}", proto::format::hex(&id.to_bytes()[..4]))
 }
 
-/// What is known of the operation of this name, or of its caller's name for it.
+/// Looks up an operation's layout ID and metadata by its generated ID or its client-supplied ID.
 pub fn note(node: &Node, name: &str) -> Result<Option<(LayoutId, Note)>, Failure> {
     let cluster = node.cluster()?;
     let mut all = all_notes(&cluster.history);
@@ -51,13 +51,14 @@ fn all_notes(history: &History) -> Vec<(LayoutId, Note)> {
     open.chain(past).collect()
 }
 
-/// The operation of this name, if it is known.
+/// Returns the operation with this ID, if it is known.
 pub async fn find(moves: &Arc<Moves>, name: &str) -> Result<Option<Op>, Failure> {
     let reply = list(moves, name).await?;
     Ok(reply.ops.into_iter().next())
 }
 
-/// Says how operations are going, or has all of them go otherwise.
+/// Lists operations, after pausing, resuming or throttling all rebalancing if the request asks for
+/// it.
 pub async fn handle(moves: &Arc<Moves>, request: OpsRequest) -> Result<OpsReply, Failure> {
     let node = &moves.node;
     if !request.op.is_empty() && note(node, &request.op)?.is_none() {
@@ -70,8 +71,8 @@ pub async fn handle(moves: &Arc<Moves>, request: OpsRequest) -> Result<OpsReply,
         OpsAction::Throttle => (None, Some(request.bytes_per_second.unwrap_or(0))),
     };
     let steers = paused.is_some() || rate.is_some();
-    // Of one that is over nothing moves: the order would be for others, or for the next. Without a name
-    // it is meant for those too.
+    // Ignore a command that names a finished operation, because it would affect other or future
+    // operations instead. A command without a name is meant to apply to those too.
     let ordered = |history: &History| {
         let moves = request.op.is_empty() || is_under_way(history, &request.op);
         Ok(moves.then(|| history.with_control(paused, rate)))
@@ -79,17 +80,17 @@ pub async fn handle(moves: &Arc<Moves>, request: OpsRequest) -> Result<OpsReply,
     if steers && exchange::grow(node, ordered).await? {
         exchange::tell_all(node).await;
         let text = match (paused, rate) {
-            (Some(true), _) => "moves are paused".to_owned(),
-            (Some(false), _) => "moves go on".to_owned(),
-            (_, Some(0)) => "moves have no bound".to_owned(),
-            (_, rate) => format!("moves go at {} bytes a second", rate.unwrap_or(0)),
+            (Some(true), _) => "rebalancing paused".to_owned(),
+            (Some(false), _) => "rebalancing resumed".to_owned(),
+            (_, Some(0)) => "rebalancing rate limit removed".to_owned(),
+            (_, rate) => format!("rebalancing throttled to {} bytes per second", rate.unwrap_or(0)),
         };
         node.events.add(Level::Ok, text);
     }
     list(moves, &request.op).await
 }
 
-/// Whether anything still moves for the operation of this name: for itself, or to change it back.
+/// Returns whether the named operation, or the operation that cancels it, is still in progress.
 fn is_under_way(history: &History, name: &str) -> bool {
     let notes = all_notes(history);
     let is_one = |(id, note): &&(LayoutId, Note)| name_of(*id) == name || note.op_id == name;
@@ -101,25 +102,26 @@ fn is_under_way(history: &History, name: &str) -> bool {
     }
 }
 
-/// Whether something has yet to be done for what this layout changed.
+/// Returns whether the change made by this layout still has unfinished work.
 fn is_open(history: &History, id: LayoutId) -> bool {
     let layouts = history.layouts().iter().zip(history.progress(|_, _| 0.0));
     let mut this = layouts.filter(|(layout, _)| layout.id() == id);
     this.any(|(_, progress)| !is_done(history, id, &progress))
 }
 
-/// Of the newest layout that is said only once everybody knows it, and nothing else counts.
+/// Returns whether a layout's transition is complete. The newest layout is complete only once it is
+/// settled, which means that every node knows it and no other layout is active.
 fn is_done(history: &History, id: LayoutId, progress: &Progress) -> bool {
     history.settled().contains_key(&id) || (progress.is_over() && id != history.head().id())
 }
 
-/// How many copies nodes have fetched for which layout, as each last told.
+/// The number of copies that each node has fetched for each layout, as last reported.
 type AllFetched = BTreeMap<(LayoutId, Uid), f64>;
 
 fn fetched(node: &Node, cluster: &Cluster) -> AllFetched {
     let own = [(node.uid, node.status().fetched)];
     let others = cluster.peers.values().map(|peer| {
-        // However long ago: what is fetched stays so.
+        // Use the last heartbeat regardless of its age, because fetched copies stay fetched.
         let stats = peer.health().beat.and_then(|(beat, _)| beat.stats);
         (peer.uid, stats.map(|stats| stats.fetched).unwrap_or_default())
     });
@@ -140,7 +142,7 @@ async fn list(moves: &Arc<Moves>, name: &str) -> Result<OpsReply, Failure> {
     let history = Arc::clone(&cluster.history);
     let fetched = fetched(node, &cluster);
     let all = blocking::spawn(move || progress(&history, &fetched));
-    let all = all.await.map_err(|_| errors::internal("the progress was not worked out"))?;
+    let all = all.await.map_err(|_| errors::internal("failed to compute the progress of operations"))?;
     let surveyed = match cluster.history.is_settled() {
         true => Vec::new(),
         false => ask_all(moves, &cluster).await,
@@ -162,7 +164,7 @@ async fn list(moves: &Arc<Moves>, name: &str) -> Result<OpsReply, Failure> {
             }
             ops.push(op);
         }
-        // Its own is done too.
+        // The operation that created the settled layout is also complete.
         let name = name_of(*id);
         for op in ops.iter_mut().filter(|op| op.id == name) {
             if op.state() != OpState::Cancelled {
@@ -188,7 +190,7 @@ async fn list(moves: &Arc<Moves>, name: &str) -> Result<OpsReply, Failure> {
     })
 }
 
-/// Operations that another changes back, and since when.
+/// Returns the IDs of cancelled operations, with the time of each cancellation.
 fn cancelled(history: &History) -> BTreeMap<String, u64> {
     let notes = all_notes(history).into_iter().filter(|(_, note)| !note.cancels.is_empty());
     notes.map(|(_, note)| (note.cancels, note.at_ms)).collect()
@@ -230,7 +232,7 @@ async fn ask_all(moves: &Moves, cluster: &Cluster) -> Vec<(String, Result<NodeMo
     answers.await
 }
 
-/// Fills in how far an operation under way is.
+/// Fills in the progress of an operation that is still in progress.
 fn running(
     cluster: &Cluster,
     layout: &Layout,
@@ -282,12 +284,12 @@ fn running(
         !op.stuck.is_empty() && clock::now_ms().saturating_sub(moved_at) > attention_after_ms;
 }
 
-/// How long this many bytes take; 0: nobody knows.
+/// Returns the estimated time to transfer `bytes`, in milliseconds, or 0 if it is unknown.
 fn eta_ms(bytes: u64, per_second: u64) -> u64 {
     bytes.saturating_mul(1000).checked_div(per_second).unwrap_or(0)
 }
 
-/// Every node says of one that is down that it is.
+/// Removes duplicate stall reports, which arise because every node reports the same down node.
 fn dedup(stuck: &mut Vec<Stuck>) {
     let mut seen = BTreeSet::new();
     stuck.retain(|it| {
@@ -344,7 +346,7 @@ fn nodes(cluster: &Cluster, layout: &Layout, counts: &Progress) -> Vec<MoveNode>
             layout.tables().values().map(|it| it.partitions() * usize::from(it.n())).sum();
         f64::from(copies) / total as f64
     };
-    // Of one that ended long ago nobody knows how it was before.
+    // The previous layout is no longer known if the operation ended long ago.
     let Some(before) = before else { return Vec::new() };
     let mut nodes: Vec<MoveNode> = Vec::new();
     for member in cluster.history.members() {
@@ -369,8 +371,9 @@ fn nodes(cluster: &Cluster, layout: &Layout, counts: &Progress) -> Vec<MoveNode>
     nodes
 }
 
-/// What is under way, shortly: what every view of the cluster tells. What is cancelled is over: the
-/// operation that changes it back is told. `stuck`: what nodes say that has stood still for long.
+/// Summarizes the operations in progress for the cluster view. A cancelled operation is omitted in
+/// favour of the operation that reverts it. `stuck` is a long-lasting stall reported by a node, if
+/// there is one.
 pub fn summaries(node: &Node, cluster: &Cluster, stuck: Option<&Stuck>) -> Vec<OpSummary> {
     let history = &cluster.history;
     if history.is_settled() {
@@ -395,7 +398,7 @@ pub fn summaries(node: &Node, cluster: &Cluster, stuck: Option<&Stuck>) -> Vec<O
             stuck: None,
         });
     }
-    // All wait for the same: it is told of the newest.
+    // All operations wait on the same stall, so report it only on the newest.
     all.last_mut().into_iter().for_each(|newest| newest.stuck = stuck.cloned());
     all
 }

@@ -1,7 +1,7 @@
-//! Plans: what changes would do, in a document, and making them if that is still what they do.
+//! Creates plans, which preview the effects of changes, and applies them if they are still current.
 //!
-//! A plan is kept by whoever asked for it. It names the layout it starts from and, by its digest,
-//! the layout it leads to; so it is applied as it was shown or not at all.
+//! The client stores the plan. A plan identifies its base layout and, through its digest, the
+//! resulting layout, so it is applied exactly as shown or not at all.
 
 use super::amounts::Sizes;
 use super::intent::{self, Intent, quorum_text};
@@ -21,7 +21,7 @@ use std::sync::Arc;
 
 const FORCE_MINORITY: &str = "minority";
 
-/// What changes would do.
+/// Creates a plan that describes the effects of the requested changes.
 pub async fn make(planner: &Planner, request: MakePlanRequest) -> Result<Plan, Failure> {
     let cluster = planner.node.cluster()?;
     let intent = intent::understand(planner, &cluster, &request.changes).await?;
@@ -30,7 +30,8 @@ pub async fn make(planner: &Planner, request: MakePlanRequest) -> Result<Plan, F
     effects::describe(planner, (&cluster, sizes), &intent, request.changes, &child)
 }
 
-/// Makes the changes of a plan. Said twice under one name, also at once, it is done once.
+/// Applies a plan. Requests with the same operation ID take effect only once, even if they are
+/// concurrent.
 pub async fn apply(planner: &Planner, request: ApplyPlanRequest) -> Result<Op, Failure> {
     check_op_id(&request)?;
     let (op_id, digest) = (request.op_id.clone(), changes_digest(&request.changes));
@@ -39,15 +40,16 @@ pub async fn apply(planner: &Planner, request: ApplyPlanRequest) -> Result<Op, F
     }
     match apply_anew(planner, request).await {
         Ok(op) => Ok(op),
-        // What came first may have been the same.
+        // The failure may be due to a concurrent duplicate of this request that succeeded.
         Err(failure) => known(planner, &op_id, &digest).await.ok().flatten().ok_or(failure),
     }
 }
 
-/// The operation that whoever asks has named so, if there is one.
+/// Returns the existing operation with this client-supplied ID, if there is one.
 ///
 /// # Errors
-/// It was of other changes: these are not made under its name.
+///
+/// Fails if the ID was already used for different changes.
 async fn known(planner: &Planner, op_id: &str, digest: &[u8]) -> Result<Option<Op>, Failure> {
     if op_id.is_empty() {
         return Ok(None);
@@ -56,13 +58,13 @@ async fn known(planner: &Planner, op_id: &str, digest: &[u8]) -> Result<Option<O
         && !note.changes_digest.is_empty()
         && note.changes_digest[..] != *digest
     {
-        let why = format!("{op_id} is the name of {}: {}", ops::name_of(id), note.lines.join(", "));
-        return Err(errors::plan_refused(why, "another --op-id"));
+        let why = format!("operation ID {op_id} is already used by {}: {}", ops::name_of(id), note.lines.join(", "));
+        return Err(errors::plan_refused(why, "choose a different --op-id"));
     }
     ops::find(&planner.moves, op_id).await
 }
 
-/// What was asked for, in short.
+/// Returns a digest of the requested changes.
 fn changes_digest(changes: &[v1::Change]) -> Vec<u8> {
     let mut hash = Sha256::new();
     for change in changes {
@@ -79,7 +81,7 @@ async fn apply_anew(planner: &Planner, request: ApplyPlanRequest) -> Result<Op, 
     let sizes = Sizes::ask(node, &cluster).await;
     let plan = effects::describe(planner, (&cluster, sizes), &intent, request.changes, &bare)?;
     if plan.digest != request.digest {
-        let why = format!("the plan starts from ring {}, or would lead elsewhere now", {
+        let why = format!("the plan would now produce a different result; the cluster is at ring {}", {
             plan.base.as_ref().map_or(0, |base| base.depth)
         });
         return Err(errors::plan_stale(why));
@@ -87,7 +89,7 @@ async fn apply_anew(planner: &Planner, request: ApplyPlanRequest) -> Result<Op, 
     let forced = |name: &str| request.force.iter().any(|force| force == name);
     if let Some(force) = plan.forces.iter().find(|force| !forced(force)) {
         let why = plan.warnings.join("; ");
-        return Err(errors::plan_refused(why, &format!("if that is meant: --force={force}")));
+        return Err(errors::plan_refused(why, &format!("to proceed anyway, add --force={force}")));
     }
     if !forced(FORCE_MINORITY) && !plan.changes.iter().all(only_moves) {
         require_majority(&cluster)?;
@@ -104,7 +106,7 @@ async fn apply_anew(planner: &Planner, request: ApplyPlanRequest) -> Result<Op, 
     let base = cluster.layout.id();
     let made = exchange::commit(node, |history| {
         if history.head().id() != base {
-            return Err(errors::plan_stale("another change came first"));
+            return Err(errors::plan_stale("another change was applied first"));
         }
         // A level may have been activated since the plan was checked.
         intent.require_levels(node)?;
@@ -112,7 +114,7 @@ async fn apply_anew(planner: &Planner, request: ApplyPlanRequest) -> Result<Op, 
     });
     let id = made.await?;
     if !intent.cancels.is_empty() {
-        // What stands still cannot be changed back.
+        // Resume rebalancing, because a paused operation cannot be reverted.
         let resumed = |history: &History| history.with_control(Some(false), None);
         let resume = |history: &History| Ok(history.control().paused.then(|| resumed(history)));
         exchange::grow(node, resume).await?;
@@ -121,27 +123,29 @@ async fn apply_anew(planner: &Planner, request: ApplyPlanRequest) -> Result<Op, 
     node.events.add(Level::Ok, text);
     ops::find(&planner.moves, &ops::name_of(id))
         .await?
-        .ok_or_else(|| errors::internal("an operation is lost"))
+        .ok_or_else(|| errors::internal("the operation was applied but cannot be found"))
 }
 
 fn check_op_id(request: &ApplyPlanRequest) -> Result<(), Failure> {
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     if request.op_id.len() > 64 || !request.op_id.bytes().all(allowed) || request.by.len() > 64 {
-        let why = "it has at most 64 of A-Z a-z 0-9 . _ -";
-        return Err(errors::argument("the operation's name is not allowed", why));
+        let why = "it must have at most 64 characters from A-Z a-z 0-9 . _ -";
+        return Err(errors::argument("invalid operation ID", why));
     }
     Ok(())
 }
 
-/// Whether it says where a node is reached, and no more. Nothing that is stored depends on that; and where
-/// all nodes came back elsewhere, none finds another before it is told.
+/// Returns whether a change only sets a node's address. Such a change needs no majority: stored
+/// data does not depend on it, and if every node restarts at a new address, no majority can form
+/// until the addresses are updated.
 fn only_moves(change: &v1::Change) -> bool {
     let Some(change::Change::Set(set)) = &change.change else { return false };
     set.address.is_some() && set.weight.is_none() && set.zone.is_none()
 }
 
-/// Two sides of a split would each change what the other does not see. That is mended, but it is
-/// seldom meant.
+/// Requires a majority of nodes to be up and on the current layout. Otherwise both sides of a
+/// network partition could make conflicting changes. Those are merged later, but are rarely
+/// intended.
 fn require_majority(cluster: &Cluster) -> Result<(), Failure> {
     let all = cluster.layout.members().len();
     let ours = cluster.layout.id().to_bytes();
@@ -153,12 +157,13 @@ fn require_majority(cluster: &Cluster) -> Result<(), Failure> {
     if 2 * agreeing > all {
         return Ok(());
     }
-    let why = format!("{agreeing} of {all} nodes are up and know ring {}", cluster.layout.depth());
-    let advice = "ask a node on the other side, or if this is all there is: --force=minority";
+    let why = format!("only {agreeing} of {all} nodes are up and on ring {}", cluster.layout.depth());
+    let advice = "connect to a node on the majority side, or if no other nodes remain, add --force=minority";
     Err(errors::plan_refused(why, advice))
 }
 
-/// The same for what touches nothing that is there, and that nobody plans: a majority has to be up.
+/// Requires a majority of nodes to be up. This weaker check is for changes that need no plan
+/// because they do not affect existing data.
 fn require_majority_up(cluster: &Cluster) -> Result<(), Failure> {
     let all = cluster.layout.members().len();
     let is_up = |peer: &&Arc<Peer>| peer.is_usable() && cluster.layout.member(peer.uid).is_some();
@@ -166,11 +171,11 @@ fn require_majority_up(cluster: &Cluster) -> Result<(), Failure> {
     if 2 * up > all {
         return Ok(());
     }
-    let why = format!("{up} of {all} nodes are up as this one sees it");
-    Err(errors::plan_refused(why, "ask a node on the other side, or when more are up"))
+    let why = format!("only {up} of {all} nodes are reachable from this node");
+    Err(errors::plan_refused(why, "connect to a node on the majority side, or retry when more nodes are up"))
 }
 
-/// What the layout of a keyspace that was made without a plan says of it.
+/// Encodes the operation metadata for a keyspace that is created without a plan.
 fn note_of_keyspace(keyspace: &Keyspace) -> Vec<u8> {
     let note = Note {
         at_ms: clock::now_ms(),
@@ -189,16 +194,16 @@ fn child(history: &History, intent: &Intent, note: Vec<u8>) -> Result<Layout, Fa
             LayoutError::NAboveMembers { keyspace, members, .. } => {
                 fewer_copies(history.head(), keyspace, *members as u8) // fewer than N
             }
-            _ => "another plan".to_owned(),
+            _ => "revise the plan".to_owned(),
         };
         errors::plan_refused(error.to_string(), &advice)
     })
 }
 
-/// What makes it possible that only so many nodes are left.
+/// Returns advice on how to lower a keyspace's N so that it fits a cluster of `nodes` nodes.
 fn fewer_copies(layout: &Layout, keyspace: &str, nodes: u8) -> String {
     let Some(before) = layout.keyspace(keyspace).filter(|before| before.n > nodes) else {
-        return format!("N={nodes} at most, or more nodes first");
+        return format!("use at most N={nodes}, or add nodes first");
     };
     let mut advice = format!("kvctl quorum set -k {keyspace} --n {nodes}");
     for (flag, count) in [("--r", before.r), ("--w", before.w)] {
@@ -209,7 +214,7 @@ fn fewer_copies(layout: &Layout, keyspace: &str, nodes: u8) -> String {
     advice
 }
 
-/// Adds a keyspace, and returns once every peer that is up knows it.
+/// Creates a keyspace, and returns once every peer that is up has learned of it.
 pub async fn create_keyspace(
     node: &Arc<Node>,
     asked: proto::v1::Keyspace,

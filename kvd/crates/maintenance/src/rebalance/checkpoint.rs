@@ -1,4 +1,5 @@
-//! How far copies have come, as it is stored: nothing of it is needed, it only saves work.
+//! Persists transfer progress so that transfers can resume after a restart. This is only an
+//! optimization and is not needed for correctness.
 
 use super::{Copy, Moves, lock};
 use kvd_cluster::node::wire::layout_id;
@@ -53,11 +54,11 @@ pub(super) async fn store(moves: &Moves) {
         }
     });
     let all = Cursors { all: all.collect() }.encode_to_vec();
-    let _ = moves.node.store.put_fact(FACT_COPIED, all).await; // a store that fails stops the node
+    let _ = moves.node.store.put_fact(FACT_COPIED, all).await; // a storage failure stops the node anyway
 }
 
 pub(super) fn restore(moves: &Moves) {
-    // What the store lost it fetches anew, though its cursors may say otherwise.
+    // After data loss the cursors may cover records that are gone, so fetch everything again.
     if !moves.node.vote.is_given() {
         return;
     }

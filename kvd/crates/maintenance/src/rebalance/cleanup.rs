@@ -1,4 +1,5 @@
-//! Giving up copies that are to be elsewhere, or nowhere; and handing over what another should hold.
+//! Drops partition copies that belong on other nodes or to dropped keyspaces, after handing off any
+//! data that the new replicas lack.
 
 use super::synchronize::{self, Levelled, Need};
 use super::{Moves, PAGE_RECORDS, lock, verify};
@@ -17,8 +18,8 @@ use proto::token::Token;
 use proto::v1::Level;
 use std::sync::Arc;
 
-/// Gives up the copies that no layout has this node hold, once those who hold them are level with
-/// it. `fresh`: also those that came since the last checkpoint.
+/// Drops the partition copies that no active layout assigns to this node, once their replicas are
+/// in sync with it. If `fresh` is set, also considers records written since the last checkpoint.
 pub(super) async fn give_up_what_is_not_ours(moves: &Moves, fresh: bool) -> Result<(), String> {
     let node = &moves.node;
     let cluster = node.cluster().map_err(|failure| failure.what)?;
@@ -41,7 +42,8 @@ pub(super) async fn give_up_what_is_not_ours(moves: &Moves, fresh: bool) -> Resu
             });
         }
     }
-    // First: what is healed by it may lack what this node alone has, which comparing finds.
+    // Verify first: a copy repaired by verification may lack writes that only this node has, which
+    // anti-entropy then finds.
     let unproven = verify::by_heirs(moves, &cluster, &mut owed).await;
     let Levelled { done, mut why } = synchronize::bring_level(moves, &cluster, &owed).await;
     why.extend(unproven);
@@ -51,15 +53,15 @@ pub(super) async fn give_up_what_is_not_ours(moves: &Moves, fresh: bool) -> Resu
             let (history, me) = (&now.history, node.uid);
             Ok::<_, String>(history.bits() == bits && !history.holds(me, it.keyspace, it.partition))
         };
-        // Not while the layouts change: it may have become a replica again meanwhile, and what it
-        // has acknowledged since as one must stay.
+        // Block layout changes while dropping. This node may have become a replica again, and
+        // writes that it has since acknowledged must be kept.
         let unchanging = node.layouts.changing.lock().await;
         if !is_not_ours()? {
             continue;
         }
         let range = Token::range(it.partition, bits);
         let GivenUp { damaged, .. } = give_up(node, it.keyspace, range).await?;
-        drop(unchanging); // others may have to tell of layouts before they say what they hold
+        drop(unchanging); // peers may need to exchange layouts with this node before they can respond
         heal_last(node, &damaged).await;
         let _unchanging = node.layouts.changing.lock().await;
         if is_not_ours()? {
@@ -73,21 +75,21 @@ pub(super) async fn give_up_what_is_not_ours(moves: &Moves, fresh: bool) -> Resu
         left => {
             let why = why.iter().map(|(uid, why)| format!("{}: {why}", cluster.name_of(*uid)));
             let why = why.fold(String::new(), |all, why| format!("{all}; {why}"));
-            Err(format!("{left} partitions have too few proven and level replicas{why}"))
+            Err(format!("{left} partitions have too few verified, in-sync replicas{why}"))
         }
     }
 }
 
-/// Whether there are keyspaces that were dropped, and of which something may be left.
+/// Returns whether this node may still hold data of a dropped keyspace.
 pub(super) fn is_any_dropped(moves: &Moves) -> bool {
     let Ok(cluster) = moves.node.cluster() else { return false };
     let gone = lock(&moves.dropped);
     cluster.layout.dropped().any(|keyspace| !gone.contains(&keyspace))
 }
 
-/// Removes what is left of keyspaces that were dropped, until nothing was found any more: a page or a
-/// hint may have been on its way. Not before everybody knows: who does not may have changed one of
-/// them, and then it stays.
+/// Removes the remaining data of dropped keyspaces. This is repeated until a pass finds nothing,
+/// because a transfer page or hint may have been in flight. It waits until the layout is settled,
+/// because a node that has not seen the drop may have changed the keyspace, which then survives.
 async fn give_up_what_was_dropped(moves: &Moves) -> Result<(), String> {
     let node = &moves.node;
     let cluster = node.cluster().map_err(|failure| failure.what)?;
@@ -104,7 +106,7 @@ async fn give_up_what_was_dropped(moves: &Moves) -> Result<(), String> {
     Ok(())
 }
 
-/// Partitions of which this node has copies that it should not.
+/// Returns the partitions that this node has data for but does not own.
 async fn foreign(
     moves: &Moves,
     cluster: &Arc<Cluster>,
@@ -115,11 +117,11 @@ async fn foreign(
     let not_held = blocking::spawn(move || {
         (0..1_u32 << bits).filter(|p| !history.holds(me, keyspace, *p)).collect::<Vec<u32>>()
     });
-    let not_held = not_held.await.map_err(|_| "looking for copies failed")?;
+    let not_held = not_held.await.map_err(|_| "failed to list the unowned partitions")?;
     let spans: Vec<Span> =
         not_held.iter().map(|partition| Span::of_partition(*partition, 1 << bits)).collect();
     if bits > LEAF_BITS {
-        return Ok(Vec::new()); // a leaf would tell of several partitions
+        return Ok(Vec::new()); // a Merkle leaf would cover several partitions
     }
     let mut found = Vec::new();
     for (partitions, spans) in not_held.chunks(1024).zip(spans.chunks(1024)) {

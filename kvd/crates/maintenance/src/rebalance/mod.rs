@@ -1,9 +1,10 @@
-//! Brings copies where the newest layout wants them: drives [`kvd_core::placement::history`].
+//! Rebalancing: moves partitions to the replicas of the newest layout by driving
+//! [`kvd_core::placement::history`].
 //!
-//! Whoever is to hold a partition fetches it: page after page from one who has it, and then a
-//! comparison with all who have it and are alive. Whoever holds one no more compares once more,
-//! so that nothing it alone knows of is lost, and gives it up. All goes by the second link, as fast
-//! as it may and requests leave room for.
+//! A new replica fetches a partition page by page from one existing replica, then runs anti-entropy
+//! with every live replica. A former replica runs anti-entropy once more, so that writes only it
+//! holds are not lost, and then drops its copy. All traffic uses the background connection, is rate
+//! limited, and yields to client requests.
 
 mod checkpoint;
 mod cleanup;
@@ -37,88 +38,92 @@ use throttle::Pace;
 use tokio::sync::{Notify, Semaphore};
 use verify::Proofs;
 
-/// So often it is looked what there is to do while copies move, and when they do not.
+/// Polling interval while a layout transition is in progress. `IDLE_POLL_INTERVAL` applies
+/// otherwise.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 const LOOK_SELDOM: Duration = Duration::from_secs(5);
 
-/// So often it is looked, though nothing moves, whether this node holds what it should not.
+/// Interval between checks for data that this node should not hold, while no transition is in
+/// progress.
 const SWEEP_EVERY: Duration = Duration::from_secs(300);
 
-/// Between two such looks while copies move.
+/// Interval between cleanup passes during a layout transition.
 const SWEEP_PAUSE: Duration = Duration::from_secs(1);
 
-/// Pages given at once.
+/// Maximum number of transfer pages that this node serves concurrently.
 const OUT_MAX: usize = 2;
 
-/// Records of a page, at most.
+/// Maximum number of records in a transfer page.
 const PAGE_RECORDS: u32 = 1024;
 
-/// After a look that failed, the next.
+/// Delay before retrying a failed rebalancing step.
 const AGAIN_AFTER: Duration = Duration::from_millis(250);
 
-/// How far a copy has come is stored so often, at most.
+/// Minimum interval between checkpoints of the transfer progress.
 const STORE_EVERY: Duration = Duration::from_secs(2);
 
-/// Who leaves looks for somebody to tell it to for so long, so often.
+/// How long a leaving node tries to notify a remaining member. It retries every `LEAVE_PAUSE`.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(30);
 const LEAVE_PAUSE: Duration = Duration::from_millis(50);
 
-/// Nothing got on for so long: somebody should look.
+/// How long rebalancing may make no progress before it needs an operator's attention.
 pub const ATTENTION_AFTER: Duration = Duration::from_secs(60);
 
-/// A rate is that of so long.
+/// The window over which transfer rates are averaged.
 const RATE_OVER: Duration = Duration::from_secs(5);
 
-/// A copy: of which keyspace and partition (of how many bits), for which layout.
+/// Identifies a partition transfer by keyspace, partition bits, partition and the layout that
+/// caused it.
 type CopyId = (KeyspaceId, u32, u32, LayoutId);
 
-/// A node's moving of copies.
+/// The rebalancing state of a node.
 pub struct Moves {
-    /// The node it is for.
+    /// The node being rebalanced.
     pub node: Arc<Node>,
     tree: Arc<Tree>,
     scrub: Arc<Scrub>,
     hints: Arc<Hints>,
     wanted: Notify,
-    /// Partitions are being fetched.
+    /// Whether a task is currently fetching partitions.
     fetching: AtomicBool,
-    /// Ends the process.
+    /// Notified when this node has left the cluster, which makes the process exit.
     gone: Notify,
-    /// Bytes a second without an order.
+    /// The rate limit in bytes per second, unless an operator has overridden it.
     usual_rate: u64,
     out: Arc<Semaphore>,
     copies: Mutex<BTreeMap<CopyId, Copy>>,
     waits: Mutex<Waits>,
-    /// When so many bytes came from whom, lately.
+    /// The time, source and size of each recently received page.
     received: Mutex<Vec<(Instant, Uid, u64)>>,
     pace: Mutex<Pace>,
-    /// Keyspaces that were dropped and of which nothing is left here.
+    /// Dropped keyspaces whose data has been completely removed from this node.
     dropped: Mutex<BTreeSet<KeyspaceId>>,
     moved_at_ms: AtomicU64,
-    /// What keeps this node from giving away what it has, and since when.
+    /// The reason why this node cannot hand off its data yet, and when it became blocked.
     keeps: Mutex<Option<(String, u64)>>,
-    /// How often others were asked to prove their copies.
+    /// The number of verification requests made so far, used to rotate among the peers.
     turns: AtomicUsize,
     proofs: Mutex<Proofs>,
 }
 
-/// How far a copy has come.
+/// The progress of one partition transfer.
 #[derive(Clone, Debug, Default)]
 struct Copy {
     from: Option<Uid>,
-    /// Everything through this place is here.
+    /// The position up to which all records have been fetched, inclusive.
     cursor: Option<(Token, Bytes)>,
     bytes: u64,
     whole: bool,
     synced: bool,
     running: bool,
-    /// Why it does not get on, and since when.
+    /// The reason why the transfer is stalled, if it is. `since_ms` is when the stall began.
     why: String,
     since_ms: u64,
 }
 
 impl Moves {
-    /// That of a node. Without an order it fetches `bytes_per_second` at most.
+    /// Creates the rebalancer for a node. It fetches at most `bytes_per_second` unless an operator
+    /// sets another limit.
     pub fn new(
         node: &Arc<Node>,
         (tree, scrub, hints): (&Arc<Tree>, &Arc<Scrub>, &Arc<Hints>),
@@ -146,17 +151,17 @@ impl Moves {
         })
     }
 
-    /// How far somebody has come has changed.
+    /// Wakes the rebalancing loop because progress has changed.
     fn look(&self) {
         self.wanted.notify_one();
     }
 
-    /// Returns once this node has no part in its cluster any more.
+    /// Waits until this node has left its cluster.
     pub async fn gone(&self) {
         self.gone.notified().await;
     }
 
-    /// What keeps this node from giving away what it has; `None`: nothing does.
+    /// Records why this node cannot hand off its data, or clears the reason if `why` is `None`.
     fn is_kept_by(&self, why: Option<String>) {
         let mut keeps = lock(&self.keeps);
         let since_ms = keeps.as_ref().map_or_else(clock::now_ms, |(_, since_ms)| *since_ms);
@@ -178,7 +183,7 @@ impl Moves {
         received.push((now, from, bytes));
     }
 
-    /// Bytes a second that came of late, by source.
+    /// Returns the recent inbound transfer rate from each source, in bytes per second.
     fn rates(&self) -> BTreeMap<Uid, u64> {
         let (now, received) = (clock::now(), lock(&self.received));
         let mut rates: BTreeMap<Uid, u64> = BTreeMap::new();
@@ -190,7 +195,7 @@ impl Moves {
     }
 }
 
-/// Moves copies as long as the node runs.
+/// Runs the rebalancing loop until the node stops or leaves the cluster.
 pub async fn run(moves: Arc<Moves>) {
     let (node, mut changes) = (&moves.node, moves.node.layouts.changes());
     checkpoint::restore(&moves);
@@ -219,19 +224,20 @@ pub async fn run(moves: Arc<Moves>) {
     }
 }
 
-/// Gives up copies that this node is to hold no more, as long as it runs.
+/// Periodically drops the partition copies that this node no longer owns. Runs until the node
+/// stops.
 pub async fn sweep(moves: Arc<Moves>) {
     let node = &moves.node;
     let mut swept: Option<Instant> = None;
-    // Nothing that came since the last checkpoint can be too much here if no copy moves.
+    // Unless a transition has occurred, writes since the last checkpoint cannot be misplaced.
     let mut has_moved = false;
     loop {
         tokio::time::sleep(SWEEP_PAUSE).await;
         let is_open = node.cluster().is_ok_and(|cluster| !cluster.history.is_settled());
-        // A write that was under way when all was settled.
+        // A write that was in flight when the layout settled may have left a stray record.
         let has_stray = node.has_stray.swap(false, Ordering::Relaxed);
         has_moved |= is_open || has_stray;
-        // Once more after all is settled.
+        // Run one more pass after the layout has settled.
         let due = has_stray
             || swept.is_none_or(|at| at.elapsed() > SWEEP_EVERY)
             || cleanup::is_any_dropped(&moves);
@@ -249,7 +255,7 @@ pub async fn sweep(moves: Arc<Moves>) {
                 swept = None;
             }
             Err(why) => {
-                tracing::debug!(why, "what is held no more is not given up yet");
+                tracing::debug!(why, "cannot drop unowned partitions yet");
                 moves.is_kept_by(Some(why));
                 swept = None;
             }
@@ -258,26 +264,26 @@ pub async fn sweep(moves: Arc<Moves>) {
     }
 }
 
-/// Whether this node is a member no more, and nobody waits for it.
+/// Returns whether this node is no longer a member and no other node is waiting for it.
 fn leaves_for_good(node: &Node, cluster: &Cluster) -> bool {
     let is_member = cluster.layout.member(node.uid).is_some();
     let settled = cluster.history.is_settled() && !is_member;
     let told = cluster.history.is_removed_by(node.uid, &node.layouts.removed_by());
     let gone = settled || told;
     if gone {
-        let text = format!("{} was removed from the cluster, and stops", node.name());
+        let text = format!("{} was removed from the cluster and is shutting down", node.name());
         node.events.add(Level::Degraded, text);
         tracing::warn!(
-            "this node was removed from cluster {}: it stops. To come back it needs a new, empty \
-             data directory",
+            "this node was removed from cluster {} and is shutting down; it needs a new, empty \
+             data directory to rejoin",
             cluster.layout.cluster_name()
         );
     }
     gone
 }
 
-/// Ends the process once somebody who stays knows that this node has left: else all would wait for
-/// it for ever.
+/// Stops the process once a remaining member knows that this node has left. Otherwise the cluster
+/// would wait for it forever.
 async fn take_leave(moves: &Moves) {
     let node = &moves.node;
     let until = clock::now() + LEAVE_TIMEOUT;
@@ -293,10 +299,10 @@ async fn take_leave(moves: &Moves) {
     moves.gone.notify_one();
 }
 
-/// Does what can be done now.
+/// Advances the layout transition as far as is currently possible.
 async fn step(moves: &Arc<Moves>) -> Result<(), Failure> {
     let (node, me) = (&moves.node, moves.node.uid);
-    // Closing first: it is what writers wait for.
+    // Close old replica sets first, because writers are waiting for that.
     exchange::grow(node, |history| Ok(history.with_closed(me))).await?;
     let cluster = node.cluster()?;
     if cluster.history.is_settled() {
@@ -308,12 +314,12 @@ async fn step(moves: &Arc<Moves>) -> Result<(), Failure> {
     }
     let history = Arc::clone(&cluster.history);
     let tasks = blocking::spawn(move || history.to_sync(me));
-    let tasks = tasks.await.map_err(|_| errors::internal("looking for copies failed"))?;
+    let tasks = tasks.await.map_err(|_| errors::internal("failed to list the partitions to synchronize"))?;
     sync(moves, &cluster, tasks).await?;
     let leaves = cluster.layout.member(me).is_none() && !cluster.history.has_left(me);
     if leaves && cleanup::holds_nothing(moves, &cluster).await? {
-        // Only of the layout it was judged by; and what it took to keep for others until it knew of
-        // that it has to pass on first.
+        // Announce the departure only if the layout is still the one that was checked. Hints that
+        // this node accepted before it learned of that layout must be delivered first.
         let (head, store) = (cluster.layout.id(), node.store.clone());
         let kept = move || store.hint_totals().values().any(|totals| totals.keys > 0);
         exchange::grow(node, |history| {
@@ -335,9 +341,10 @@ async fn step(moves: &Arc<Moves>) -> Result<(), Failure> {
     Ok(())
 }
 
-// === getting copies ===
+// === Fetching partitions ===
 
-/// Has copies fetched that are, and compares those that are here.
+/// Starts fetching the partitions that this node still lacks, and runs anti-entropy on those that
+/// it has.
 async fn sync(
     moves: &Arc<Moves>,
     cluster: &Arc<Cluster>,
@@ -352,7 +359,7 @@ async fn sync(
     for task in tasks {
         let id = (task.keyspace, bits, task.partition, task.origin);
         if !task.is_new {
-            // Who is to get a copy gets it first, if it is there: see `History::newcomers`.
+            // Let new replicas that are up get their copy first; see `History::newcomers`.
             let comes = |peer: &Arc<Peer>| peer.is_usable() || peer.is_new();
             let is_up = |uid: &Uid| cluster.peers.get(uid).is_some_and(comes);
             if !cluster.history.newcomers(&task).iter().any(is_up) {
