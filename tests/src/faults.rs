@@ -16,13 +16,13 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 use tempfile::TempDir;
 
-/// More environment of a node: see [`Shim`].
+/// Additional environment variables for a node: see [`Shim`].
 pub type Environment = Vec<(&'static str, String)>;
 
-/// Runs a command that the machine may refuse.
+/// Runs a command that the kernel or a sandbox may deny.
 ///
 /// # Panics
-/// If it fails for another reason.
+/// If the command fails for any other reason.
 pub(crate) fn attempt(command: &mut Command) -> Result<(), Unmet> {
     const REFUSALS: [&str; 6] = [
         "permission denied",
@@ -32,7 +32,7 @@ pub(crate) fn attempt(command: &mut Command) -> Result<(), Unmet> {
         "failed to setup loop device",
         "cannot find an unused loop device",
     ];
-    let Output { status, stderr, .. } = command.output().expect("the tool was found before");
+    let Output { status, stderr, .. } = command.output().expect("the tool is installed");
     if status.success() {
         return Ok(());
     }
@@ -42,15 +42,15 @@ pub(crate) fn attempt(command: &mut Command) -> Result<(), Unmet> {
     Err(Unmet::because(error))
 }
 
-/// Runs a command that can do what it is asked.
+/// Runs a command and asserts that it succeeds.
 pub(crate) fn must(command: &mut Command) {
-    let Output { status, stderr, .. } = command.output().expect("the tool was found before");
+    let Output { status, stderr, .. } = command.output().expect("the tool is installed");
     assert!(status.success(), "{command:?}: {status}: {}", String::from_utf8_lossy(&stderr));
 }
 
 // === file systems ===
 
-/// Somebody else on the same disk, who takes every byte that is free until this is dropped.
+/// Simulates another program that consumes all free space on a file system until this is dropped.
 pub struct Neighbour {
     file: PathBuf,
     over: Arc<AtomicBool>,
@@ -61,19 +61,19 @@ impl Neighbour {
     /// Fills the file system at `path`, and keeps it full.
     pub fn fill(path: &Path) -> Self {
         let file = path.join("neighbour");
-        let ballast = File::create(&file).expect("a file beside the node's");
+        let ballast = File::create(&file).expect("failed to create the ballast file");
         let over = Arc::new(AtomicBool::new(false));
         let (stop, on) = (Arc::clone(&over), path.to_owned());
         let take = move || {
             let mut taken = 0;
             while !stop.load(Ordering::Relaxed) {
-                let room = statvfs(&on).expect("a mounted file system");
+                let room = statvfs(&on).expect("statvfs failed");
                 let free = room.f_bavail * room.f_frsize;
-                // Somebody else may have been faster.
+                // Another process may have taken the space first.
                 if free > 0 && fallocate(&ballast, FallocateFlags::empty(), taken, free).is_ok() {
                     taken += free;
                 }
-                std::thread::sleep(Duration::from_millis(1)); // one core less busy
+                std::thread::sleep(Duration::from_millis(1)); // avoids spinning on a core
             }
         };
         Self { file, over, thread: Some(std::thread::spawn(take)) }
@@ -83,29 +83,29 @@ impl Neighbour {
 impl Drop for Neighbour {
     fn drop(&mut self) {
         self.over.store(true, Ordering::Relaxed);
-        let _ = self.thread.take().map(JoinHandle::join); // it does nothing but take
-        let _ = fs::remove_file(&self.file); // with the mount, if not now
+        let _ = self.thread.take().map(JoinHandle::join); // the thread only allocates space
+        let _ = fs::remove_file(&self.file); // on failure, the file disappears with the mount
     }
 }
 
-/// A file system of its own, unmounted at the end.
+/// A private file system that is unmounted on drop.
 pub struct Mount {
     at: TempDir,
-    /// Of a disk: where its bytes are.
+    /// For a loop device: the directory of the disk image, and the tool that cuts its power.
     image: Option<(TempDir, Cut)>,
 }
 
 impl Mount {
-    /// One in memory, that holds so much.
+    /// Mounts a tmpfs of the given size.
     pub fn tmpfs(mib: u32) -> Self {
         TMPFS.assert_declared();
-        Self::try_tmpfs(mib).expect("a tmpfs mount")
+        Self::try_tmpfs(mib).expect("failed to mount a tmpfs")
     }
 
     pub(crate) fn try_tmpfs(mib: u32) -> Result<Self, Unmet> {
         linux()?;
         tools(&["mount"])?;
-        let at = tempfile::tempdir().expect("a temporary directory");
+        let at = tempfile::tempdir().expect("failed to create a temporary directory");
         let size = format!("size={mib}m");
         attempt(
             Command::new("mount").args(["-t", "tmpfs", "-o", &size, "kvd-test"]).arg(at.path()),
@@ -113,47 +113,47 @@ impl Mount {
         Ok(Self { at, image: None })
     }
 
-    /// One on a disk whose power can be cut: ext4 on a loop device on a sparse file.
+    /// Mounts a disk whose power can be cut: ext4 on a loop device backed by a sparse file.
     pub fn disk(mib: u32) -> Self {
         LOOP_DEVICE.assert_declared();
-        Self::try_disk(mib).expect("a loop mount")
+        Self::try_disk(mib).expect("failed to mount a loop device")
     }
 
     pub(crate) fn try_disk(mib: u32) -> Result<Self, Unmet> {
         linux()?;
         root()?;
         tools(&["mount", "mkfs.ext4", "cc"])?;
-        let beside = tempfile::tempdir().expect("a temporary directory");
+        let beside = tempfile::tempdir().expect("failed to create a temporary directory");
         let cut = Cut::build(beside.path());
         let image = beside.path().join("image");
-        let file = File::create(&image).expect("a file for the disk");
-        file.set_len(u64::from(mib) << 20).expect("a sparse file");
+        let file = File::create(&image).expect("failed to create the disk image");
+        file.set_len(u64::from(mib) << 20).expect("failed to resize the disk image");
         must(Command::new("mkfs.ext4").args(["-q", "-F"]).arg(&image));
-        let at = tempfile::tempdir().expect("a temporary directory");
+        let at = tempfile::tempdir().expect("failed to create a temporary directory");
         attempt(Command::new("mount").args(["-o", "loop"]).args([&image, at.path()]))?;
         Ok(Self { at, image: Some((beside, cut)) })
     }
 
-    /// Where it is mounted.
+    /// Returns the mount point.
     pub fn path(&self) -> &Path {
         self.at.path()
     }
 
-    /// Gives one in memory another size.
+    /// Resizes a tmpfs.
     pub fn resize(&self, mib: u32) {
         let size = format!("remount,size={mib}m");
         must(Command::new("mount").args(["-o", &size]).arg(self.path()));
     }
 
-    /// Cuts the power: from here on every write and sync fails, and what was not synced is lost.
+    /// Simulates a power loss: all later writes and syncs fail, and unsynced data is lost.
     pub fn cut_power(&self) {
-        let (_, cut) = self.image.as_ref().expect("only a disk has power");
+        let (_, cut) = self.image.as_ref().expect("power loss requires a loop device");
         must(Command::new(&cut.0).arg(self.path()));
     }
 
-    /// Power again: mounts what the disk still holds. Nobody may have a file open there.
+    /// Remounts the disk after a power loss. No process may have a file open on it.
     pub fn power_on(&self) {
-        let (beside, _) = self.image.as_ref().expect("only a disk has power");
+        let (beside, _) = self.image.as_ref().expect("power loss requires a loop device");
         must(Command::new("umount").arg(self.path()));
         let image = beside.path().join("image");
         must(Command::new("mount").args(["-o", "loop"]).args([&image, self.path()]));
@@ -173,7 +173,7 @@ impl Drop for Mount {
     }
 }
 
-/// A program that cuts the power of a file system.
+/// A helper program that simulates a power loss on a file system.
 struct Cut(PathBuf);
 
 impl Cut {
@@ -184,86 +184,87 @@ impl Cut {
 
 fn compile(dir: &Path, name: &str, source: &str, flags: &[&str]) -> PathBuf {
     let (from, to) = (dir.join(format!("{name}.c")), dir.join(name));
-    fs::write(&from, source).expect("a place for the source");
+    fs::write(&from, source).expect("failed to write the C source file");
     must(Command::new("cc").args(["-O2", "-Wall"]).args(flags).arg("-o").args([&to, &from]));
     to
 }
 
-// === a node's own calls ===
+// === system call faults ===
 
-/// A library that makes a node's disk or clock be wrong, by the environment it is started with.
+/// A preloaded library that injects disk and clock faults into a node, controlled by environment
+/// variables.
 pub struct Shim {
     library: PathBuf,
 }
 
 impl Shim {
-    /// Compiles it into `dir`.
+    /// Compiles the library into `dir`.
     pub fn build(dir: &Path) -> Self {
         PRELOAD.assert_declared();
         let library = compile(dir, "shim.so", include_str!("faults/shim.c"), &["-shared", "-fPIC"]);
         Self { library }
     }
 
-    /// Half of the `nth` write to a file whose path contains `part` is made; then the process is
-    /// killed.
+    /// Returns an environment that completes only half of the `nth` write to a file whose path
+    /// contains `part`, and then kills the process.
     pub fn torn_write(&self, part: &str, nth: u32) -> Environment {
         self.with("KVD_SHIM_TEAR", format!("{part}:{nth}"))
     }
 
-    /// Syncs do nothing, and say that all is well.
+    /// Returns an environment in which syncs do nothing but report success.
     pub fn lying_sync(&self) -> Environment {
         self.with("KVD_SHIM_LYING_SYNC", "1".into())
     }
 
-    /// The wall clock is so many days ahead; negative: behind.
+    /// Returns an environment that shifts the wall clock forward by `days`, or back if negative.
     pub fn clock_ahead(&self, days: i64) -> Environment {
         self.clock_ahead_seconds(days * 24 * 60 * 60)
     }
 
-    /// The wall clock is this many seconds ahead, or behind if the number is negative.
+    /// Returns an environment that shifts the wall clock forward by `seconds`, or back if negative.
     pub fn clock_ahead_seconds(&self, seconds: i64) -> Environment {
         self.with("KVD_SHIM_CLOCK_S", seconds.to_string())
     }
 
     fn with(&self, name: &'static str, value: String) -> Environment {
-        let library = self.library.to_str().expect("temporary directories have plain names");
+        let library = self.library.to_str().expect("the temporary path is valid UTF-8");
         vec![("LD_PRELOAD", library.into()), (name, value)]
     }
 }
 
-/// Makes every system call of one kind that a process makes fail, until it is dropped.
+/// Injects a fault into one system call of a process, until this is dropped.
 pub struct Failing {
     strace: Child,
     _log: TempDir,
 }
 
 impl Failing {
-    /// From when this returns on, every `call` (such as `fdatasync`) of process `pid` fails with
-    /// `error` (such as `EIO`); if there is a `file`, only those on it.
+    /// Makes every later `call` (such as `fdatasync`) by process `pid` fail with `error` (such as
+    /// `EIO`). If `file` is given, only calls on that file fail.
     pub fn calls(pid: u32, call: &str, error: &str, file: Option<&Path>) -> Self {
         STRACE.assert_declared();
-        Self::inject(pid, call, &format!("error={error}"), file).expect("strace attaches")
+        Self::inject(pid, call, &format!("error={error}"), file).expect("failed to attach strace")
     }
 
-    /// The next `call` on a file, of each thread, hangs for so many seconds, and then succeeds.
+    /// Delays each thread's next `call` on `file` by `seconds`. The call then succeeds.
     pub fn hangs_once(pid: u32, call: &str, seconds: u32, file: &Path) -> Self {
         STRACE.assert_declared();
         let fault = format!("delay_enter={seconds}s:when=1");
-        Self::inject(pid, call, &fault, Some(file)).expect("strace attaches")
+        Self::inject(pid, call, &fault, Some(file)).expect("failed to attach strace")
     }
 
-    /// Attaches to another child of this process, as a test does.
+    /// Checks that strace can attach to another child of this process, as tests require.
     pub(crate) fn probe() -> Result<(), Unmet> {
         linux()?;
         tools(&["strace"])?;
-        let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().expect("cat starts");
+        let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().expect("failed to start cat");
         let attached = Self::inject(child.id(), "fdatasync", "error=EIO", None).map(drop);
         child.wait().expect("cat exits when its input is closed");
         attached
     }
 
     fn inject(pid: u32, call: &str, fault: &str, file: Option<&Path>) -> Result<Self, Unmet> {
-        let log = tempfile::tempdir().expect("a temporary directory");
+        let log = tempfile::tempdir().expect("failed to create a temporary directory");
         let errors = log.path().join("errors");
         let mut strace = Command::new("strace");
         strace
@@ -277,10 +278,10 @@ impl Failing {
         strace
             .stdin(Stdio::null())
             .stdout(Stdio::null())
-            .stderr(File::create(&errors).expect("a file for what strace says"));
-        let mut failing = Self { strace: strace.spawn().expect("strace starts"), _log: log };
+            .stderr(File::create(&errors).expect("failed to create the strace error log"));
+        let mut failing = Self { strace: strace.spawn().expect("failed to start strace"), _log: log };
         let attached = eventually("strace to attach to every thread", || {
-            if failing.strace.try_wait().expect("it is our child").is_some() {
+            if failing.strace.try_wait().expect("failed to poll the child process").is_some() {
                 return Some(false);
             }
             is_traced(pid).then_some(true)
@@ -289,20 +290,20 @@ impl Failing {
             return Ok(failing);
         }
         let why = fs::read_to_string(&errors).unwrap_or_default();
-        assert!(why.contains("not permitted"), "strace ended: {why}");
+        assert!(why.contains("not permitted"), "strace exited: {why}");
         Err(Unmet::because(why))
     }
 }
 
 impl Drop for Failing {
     fn drop(&mut self) {
-        // Ended, it lets go of the process, which runs on if it is still there.
-        let _ = self.strace.kill(); // it may have ended with the process
+        // When strace exits, it detaches from the process, which continues to run.
+        let _ = self.strace.kill(); // strace may already have exited with the process
         let _ = self.strace.wait();
     }
 }
 
-/// Whether every thread of a process is traced.
+/// Returns whether every thread of a process is being traced.
 fn is_traced(pid: u32) -> bool {
     let Ok(threads) = fs::read_dir(format!("/proc/{pid}/task")) else { return false };
     threads.flatten().all(|thread| {

@@ -1,8 +1,8 @@
-//! What clients asked of a cluster and what came of it, as JSON lines.
+//! A record of client operations and their outcomes, stored as JSON lines.
 //!
-//! A file begins with one `begin` line; then every operation has an `invoke` line and at most one
-//! of `ok`, `fail` (nothing was stored) and `info` (nobody knows), in the order of their times.
-//! An operation without an end is one nobody knows about.
+//! A file starts with one `begin` line. Every operation then has an `invoke` line and at most one
+//! of `ok`, `fail` (nothing was stored) and `info` (indeterminate), in time order. An operation
+//! without a completion line is indeterminate.
 
 use anyhow::{Context, bail};
 use serde::{Deserialize, Serialize};
@@ -12,134 +12,136 @@ use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-/// Operations one history holds. At the bound nothing more is invoked: the load ends by itself.
+/// The maximum number of operations in a history. The load stops when it reaches this limit.
 pub const OPS_MAX: usize = 2_000_000;
 
-/// What one run did to one keyspace.
+/// The operations of one run on one keyspace.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct History {
-    /// Where it came from.
+    /// The parameters of the run.
     pub run: Run,
-    /// In the order they were invoked; an operation's id is its place.
+    /// The operations in invocation order. An operation's ID is its index.
     pub ops: Vec<Op>,
 }
 
-/// Where a history came from.
+/// The parameters of the run that produced a history.
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub struct Run {
     /// The seed of the load.
     pub seed: u64,
-    /// The keyspace.
+    /// The name of the keyspace under load.
     pub keyspace: String,
-    /// Whether it is strict, with R + W > N: whether C2 applies.
+    /// Whether the keyspace is strict, with R + W > N, so that C2 applies.
     pub strict: bool,
-    /// Whether gets read half of the replicas or fewer, be it for a while: then C4 does not apply.
+    /// Whether gets ever read half of the replicas or fewer, in which case C4 does not apply.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reads_few: bool,
-    /// Whether the newest write wins there: then C10 applies, and not C1, C2 and C4.
+    /// Whether the keyspace is last-write-wins, in which case C10 applies instead of C1, C2 and C4.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub newest_wins: bool,
 }
 
-/// One operation. A write that was tried several times under one request id is one operation.
+/// One client operation. All retries of a write under the same request ID count as one operation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Op {
-    /// Its place in the history.
+    /// The operation's index in the history.
     pub id: u64,
-    /// Who did it: one session does one operation at a time.
+    /// The session that issued the operation. A session runs one operation at a time.
     pub session: u32,
-    /// The key.
     pub key: String,
-    /// What was asked.
+    /// The requested action.
     pub action: Action,
-    /// When it was asked, on the clock of the load.
+    /// The invocation time, relative to the start of the load.
     pub invoked_ns: u64,
-    /// When the client had its answer or gave up; an indeterminate write may act after that.
+    /// The time at which the client received the response or gave up. An indeterminate write may
+    /// still take effect later.
     pub ended_ns: Option<u64>,
-    /// The nodes that were asked, one after the other.
+    /// The nodes that were tried, in order.
     pub nodes: Vec<String>,
-    /// What came of it.
+    /// The result of the operation.
     pub outcome: Outcome,
 }
 
-/// What was asked.
+/// The action that an operation requests.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "lowercase")]
 pub enum Action {
     /// A read at the keyspace's R.
     Get,
-    /// A read of all N replicas, after all else.
+    /// A read of all N replicas after the load has stopped.
     Final,
-    /// A value that no other operation puts.
+    /// A put of a value that no other operation writes.
     Put {
-        /// Names the value and so the write.
+        /// The name of the value, which also identifies the write.
         value: String,
-        /// What the context covered.
+        /// The versions that the context covered.
         covers: Vec<Version>,
-        /// Names the context; empty: none was sent.
+        /// A short identifier of the context, or empty if no context was sent.
         context: String,
     },
-    /// A delete, always with a context: what one without it covers nobody outside knows.
+    /// A delete. It always has a context, because a client cannot tell what a delete without one
+    /// covers.
     Delete {
-        /// What the context covered.
+        /// The versions that the context covered.
         covers: Vec<Version>,
-        /// Names the context.
+        /// A short identifier of the context.
         context: String,
     },
 }
 
-/// What came of it.
+/// The result of an operation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Outcome {
-    /// It was answered.
+    /// The operation succeeded.
     Ok(Answer),
-    /// Nothing was stored and nothing sent. Every failed read.
+    /// The operation failed, and nothing was stored or sent to a replica. All failed reads have
+    /// this outcome.
     DefiniteFail(String),
-    /// It may have been stored, or may be later.
+    /// The write may have been stored, or may still be stored later.
     Indeterminate(String),
 }
 
-/// The answer to a successful operation.
+/// The response to a successful operation.
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub struct Answer {
-    /// What a read returned.
+    /// The versions that a read returned.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub versions: Vec<Version>,
-    /// What a write was named.
+    /// The dot assigned to a write.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dot: Option<Dot>,
-    /// Names the context that came with it.
+    /// A short identifier of the context in the response.
     pub context: String,
 }
 
-/// The cluster's name of one stored write: actor and counter.
+/// The identifier that the cluster assigns to a stored write: an actor and a counter.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub struct Dot {
-    /// Who named it.
+    /// The actor that coordinated the write.
     pub actor: u64,
-    /// Its count.
+    /// The actor's sequence number for the write.
     pub counter: u64,
 }
 
-/// A value as it was stored. One write that was tried twice may be stored under two dots, and only
-/// one of them be covered: therefore the dot is part of it.
+/// A stored value together with its dot. The dot is needed because a retried write may be stored
+/// under two dots, of which a context may cover only one.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub struct Version {
     /// The value's name.
     pub value: String,
-    /// Where it was read, under which dot.
+    /// The dot under which the value was read.
     pub dot: Dot,
 }
 
 impl Op {
-    /// Whether it is a put or a delete.
+    /// Returns whether the operation is a put or a delete.
     pub fn is_write(&self) -> bool {
         matches!(self.action, Action::Put { .. } | Action::Delete { .. })
     }
 
-    /// The value a put leaves.
+    /// Returns the value written, if the operation is a put.
     pub fn value(&self) -> Option<&str> {
         match &self.action {
             Action::Put { value, .. } => Some(value),
@@ -147,7 +149,7 @@ impl Op {
         }
     }
 
-    /// What a write's context covered.
+    /// Returns the versions that a write's context covered.
     pub fn covers(&self) -> &[Version] {
         match &self.action {
             Action::Put { covers, .. } | Action::Delete { covers, .. } => covers,
@@ -155,7 +157,7 @@ impl Op {
         }
     }
 
-    /// The answer, if it was successful.
+    /// Returns the response, if the operation succeeded.
     pub fn answer(&self) -> Option<&Answer> {
         match &self.outcome {
             Outcome::Ok(answer) => Some(answer),
@@ -163,18 +165,18 @@ impl Op {
         }
     }
 
-    /// When it was successfully answered.
+    /// Returns the completion time, if the operation succeeded.
     pub fn ok_ns(&self) -> Option<u64> {
         self.answer().and(self.ended_ns)
     }
 
-    /// Whether a write may be in the store: it was answered, or nobody knows.
+    /// Returns whether the write succeeded or is indeterminate.
     pub fn may_have_been_stored(&self) -> bool {
         !matches!(self.outcome, Outcome::DefiniteFail(_))
     }
 }
 
-/// Enough for a person to find it in the file.
+/// Prints enough detail to locate the operation in the history file.
 impl fmt::Display for Op {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.action {
@@ -185,10 +187,10 @@ impl fmt::Display for Op {
         }
         write!(f, " (op {}, session {}, from {}", self.id, self.session, seconds(self.invoked_ns))?;
         match (&self.outcome, self.ended_ns) {
-            (Outcome::Ok(_), Some(at)) => write!(f, ", answered at {})", seconds(at)),
-            (Outcome::DefiniteFail(_), Some(at)) => write!(f, ", refused at {})", seconds(at)),
-            (_, Some(at)) => write!(f, ", given up at {})", seconds(at)),
-            (_, None) => write!(f, ", no answer)"),
+            (Outcome::Ok(_), Some(at)) => write!(f, ", completed at {})", seconds(at)),
+            (Outcome::DefiniteFail(_), Some(at)) => write!(f, ", rejected at {})", seconds(at)),
+            (_, Some(at)) => write!(f, ", abandoned at {})", seconds(at)),
+            (_, None) => write!(f, ", no response)"),
         }
     }
 }
@@ -215,7 +217,7 @@ impl TryFrom<String> for Dot {
     type Error = anyhow::Error;
 
     fn try_from(text: String) -> anyhow::Result<Self> {
-        let (actor, counter) = text.split_once(':').context("a dot is ACTOR:COUNTER")?;
+        let (actor, counter) = text.split_once(':').context("expected a dot of the form ACTOR:COUNTER")?;
         let hex = |digits| u64::from_str_radix(digits, 16);
         Ok(Self { actor: hex(actor)?, counter: hex(counter)? })
     }
@@ -237,27 +239,28 @@ impl TryFrom<String> for Version {
     type Error = anyhow::Error;
 
     fn try_from(text: String) -> anyhow::Result<Self> {
-        let (value, dot) = text.rsplit_once('@').context("a version is VALUE@ACTOR:COUNTER")?;
+        let (value, dot) = text.rsplit_once('@').context("expected a version of the form VALUE@ACTOR:COUNTER")?;
         Ok(Self { value: value.to_owned(), dot: Dot::try_from(dot.to_owned())? })
     }
 }
 
 // === recording ===
 
-/// A history in the making, shared by all sessions of a load.
+/// Records a history. All sessions of a load share one recorder.
 pub struct Recorder {
     started: Instant,
     history: Mutex<History>,
 }
 
 impl Recorder {
-    /// An empty one, whose clock begins now.
+    /// Creates an empty recorder and starts its clock.
     pub fn new(run: Run) -> Self {
         let history = Mutex::new(History { run, ops: Vec::new() });
         Self { started: Instant::now(), history }
     }
 
-    /// Notes that something is about to be asked. None: the history is full, do not ask.
+    /// Records an invocation and returns its ID. Returns `None` if the history is full, in which
+    /// case the caller must not send the request.
     pub fn invoke(&self, session: u32, key: &str, action: Action) -> Option<u64> {
         let mut history = self.lock();
         if history.ops.len() >= OPS_MAX {
@@ -272,12 +275,12 @@ impl Recorder {
             invoked_ns: self.now_ns(),
             ended_ns: None,
             nodes: Vec::new(),
-            outcome: Outcome::Indeterminate("no answer".into()),
+            outcome: Outcome::Indeterminate("no response".into()),
         });
         Some(id)
     }
 
-    /// Notes what came of it.
+    /// Records the outcome of an operation.
     pub fn end(&self, id: u64, nodes: Vec<String>, outcome: Outcome) {
         let mut history = self.lock();
         let at = self.now_ns();
@@ -285,17 +288,17 @@ impl Recorder {
         (op.ended_ns, op.nodes, op.outcome) = (Some(at), nodes, outcome);
     }
 
-    /// All of it so far.
+    /// Returns a copy of the history recorded so far.
     pub fn history(&self) -> History {
         self.lock().clone()
     }
 
-    /// How many operations have been invoked.
+    /// Returns the number of operations invoked so far.
     pub fn len(&self) -> usize {
         self.lock().ops.len()
     }
 
-    /// Whether none has.
+    /// Returns whether no operation has been invoked.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -345,7 +348,7 @@ enum Line {
 }
 
 impl History {
-    /// As JSON lines.
+    /// Serializes the history as JSON lines.
     pub fn to_lines(&self) -> serde_json::Result<String> {
         let mut lines = Vec::new();
         for op in &self.ops {
@@ -361,7 +364,7 @@ impl History {
         Ok(text)
     }
 
-    /// Reads what [`History::to_lines`] wrote.
+    /// Parses the output of [`History::to_lines`].
     pub fn from_lines(text: &str) -> anyhow::Result<Self> {
         let mut run = None;
         let mut ops = BTreeMap::new();
@@ -369,15 +372,15 @@ impl History {
             let line = serde_json::from_str(line).with_context(|| format!("line {}", at + 1))?;
             read_line(line, &mut run, &mut ops).with_context(|| format!("line {}", at + 1))?;
         }
-        Ok(Self { run: run.context("there is no begin line")?, ops: ops.into_values().collect() })
+        Ok(Self { run: run.context("missing begin line")?, ops: ops.into_values().collect() })
     }
 
-    /// Writes it to a file.
+    /// Writes the history to a file.
     pub fn save(&self, path: &Path) -> anyhow::Result<()> {
         std::fs::write(path, self.to_lines()?).with_context(|| path.display().to_string())
     }
 
-    /// Reads it from a file.
+    /// Reads a history from a file.
     pub fn load(path: &Path) -> anyhow::Result<Self> {
         let text = std::fs::read_to_string(path).with_context(|| path.display().to_string())?;
         Self::from_lines(&text)
@@ -407,7 +410,7 @@ fn read_line(line: Line, run: &mut Option<Run>, ops: &mut BTreeMap<u64, Op>) -> 
             return Ok(());
         }
         Line::Invoke { at_ns, op: id, session, key, action } => {
-            let outcome = Outcome::Indeterminate("no answer".into());
+            let outcome = Outcome::Indeterminate("no response".into());
             let (invoked_ns, ended_ns, nodes) = (at_ns, None, Vec::new());
             let op = Op { id, session, key, action, invoked_ns, ended_ns, nodes, outcome };
             if ops.insert(id, op).is_some() {
@@ -419,7 +422,7 @@ fn read_line(line: Line, run: &mut Option<Run>, ops: &mut BTreeMap<u64, Op>) -> 
         Line::Fail { at_ns, op, nodes, why } => (op, at_ns, nodes, Outcome::DefiniteFail(why)),
         Line::Info { at_ns, op, nodes, why } => (op, at_ns, nodes, Outcome::Indeterminate(why)),
     };
-    let op = ops.get_mut(&id).with_context(|| format!("op {id} ends and was never invoked"))?;
+    let op = ops.get_mut(&id).with_context(|| format!("op {id} completes but was never invoked"))?;
     (op.ended_ns, op.nodes, op.outcome) = (Some(ended_ns), asked, outcome);
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! HTTP/1.1 as any client speaks it, byte by byte, so that a test can get it wrong.
+//! A minimal byte-level HTTP/1.1 client that lets tests send malformed requests.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
@@ -6,19 +6,20 @@ use std::net::TcpStream;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-/// What came back.
+/// An HTTP response.
 #[derive(Debug)]
 pub struct Answer {
-    /// Its code.
+    /// The HTTP status code.
     pub status: u16,
-    /// By names in small letters.
+    /// The headers, keyed by lowercase name.
     pub headers: BTreeMap<String, String>,
-    /// All of it.
+    /// The complete response body.
     pub body: Vec<u8>,
 }
 
 impl Answer {
-    /// An answer without its body, and where that begins, once the head is whole.
+    /// Parses the status line and headers, and returns them with the offset of the body. Returns
+    /// `None` if the head is incomplete.
     fn begin(heard: &[u8]) -> Option<(Self, usize)> {
         let end = heard.windows(4).position(|four| four == b"\r\n\r\n")?;
         let head = String::from_utf8_lossy(&heard[..end]);
@@ -31,26 +32,26 @@ impl Answer {
         Some((Self { status, headers, body: Vec::new() }, end + 4))
     }
 
-    /// How long the body is to be, if it says so.
+    /// Returns the value of the `Content-Length` header, if present.
     fn length(&self) -> Option<usize> {
         self.header("content-length").parse().ok()
     }
 
-    /// A header, or nothing.
+    /// Returns a header's value, or an empty string if the header is absent.
     pub fn header(&self, name: &str) -> &str {
         self.headers.get(name).map_or("", String::as_str)
     }
 
-    /// Its JSON document.
+    /// Parses the body as JSON.
     ///
     /// # Panics
-    /// When it has none.
+    /// If the body is not valid JSON.
     pub fn json(&self) -> serde_json::Value {
         serde_json::from_slice(&self.body).unwrap_or_else(|error| panic!("{error}: {self:?}"))
     }
 }
 
-/// One request by a connection of its own.
+/// Sends one request on a new connection.
 pub fn ask(
     address: &str,
     (method, path): (&str, &str),
@@ -60,17 +61,17 @@ pub fn ask(
     ask_by(&mut connect(address), (method, path), headers, body)
 }
 
-/// A connection that gives up after a while.
+/// Opens a connection with a read timeout.
 ///
 /// # Panics
-/// When there is none.
+/// If the connection fails.
 pub fn connect(address: &str) -> TcpStream {
-    let stream = TcpStream::connect(address).expect("the node listens");
-    stream.set_read_timeout(Some(Duration::from_secs(60))).expect("a time is set");
+    let stream = TcpStream::connect(address).expect("failed to connect to the node");
+    stream.set_read_timeout(Some(Duration::from_secs(60))).expect("failed to set the read timeout");
     stream
 }
 
-/// One request by this connection, which ends with it.
+/// Sends one request with `Connection: close` on an existing connection.
 pub fn ask_by(
     stream: &mut (impl Read + Write),
     (method, path): (&str, &str),
@@ -81,47 +82,48 @@ pub fn ask_by(
     say(stream, &[head.as_bytes(), body].concat(), method == "HEAD")
 }
 
-/// Says this, right or wrong, and hears the answer.
+/// Sends raw bytes, which need not be valid HTTP, and reads the response.
 ///
 /// # Panics
-/// When none comes.
+/// If no response arrives.
 pub fn say(stream: &mut (impl Read + Write), bytes: &[u8], is_head: bool) -> Answer {
-    let _ = stream.write_all(bytes); // it may be refused in the middle
+    let _ = stream.write_all(bytes); // the server may reject the request before it is fully sent
     let _ = stream.flush();
     let mut heard = Vec::new();
     let ended = stream.read_to_end(&mut heard);
     let (mut answer, body_at) =
-        Answer::begin(&heard).unwrap_or_else(|| panic!("no answer: {ended:?} {heard:?}"));
+        Answer::begin(&heard).unwrap_or_else(|| panic!("no response: {ended:?} {heard:?}"));
     answer.body = heard.split_off(body_at);
     if !is_head && let Some(length) = answer.length() {
-        assert_eq!(answer.body.len(), length, "it was cut off: {answer:?}");
+        assert_eq!(answer.body.len(), length, "truncated response: {answer:?}");
     }
     answer
 }
 
-/// A connection that stays open for one request after another, as those of an application's pool.
+/// A keep-alive connection, like those in an application's connection pool.
 pub struct Connection {
     address: String,
-    /// None while a request is under way: what is given up midway leaves its answer to nobody.
+    /// The socket. It is `None` while a request is in flight, so that a cancelled request cannot
+    /// leave its response for the next caller.
     stream: Option<tokio::net::TcpStream>,
 }
 
 impl Connection {
-    /// Connects.
+    /// Connects to `address`.
     pub async fn open(address: &str) -> io::Result<Self> {
         let stream = tokio::net::TcpStream::connect(address).await?;
         stream.set_nodelay(true)?;
         Ok(Self { address: address.to_owned(), stream: Some(stream) })
     }
 
-    /// One request. Where the node closed the connection after the last one, it is made anew.
+    /// Sends one request, reconnecting first if the node has closed the connection.
     pub async fn ask(
         &mut self,
         (method, path): (&str, &str),
         headers: &[(&str, &str)],
         body: &[u8],
     ) -> io::Result<Answer> {
-        // A node closes what was idle for long. A pool sees that before it asks.
+        // Nodes close idle connections. Like a connection pool, check for that before sending.
         let is_open = |stream: &tokio::net::TcpStream| {
             let read = stream.try_read(&mut [0]);
             read.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
@@ -156,7 +158,7 @@ async fn read_more(stream: &mut tokio::net::TcpStream, heard: &mut Vec<u8>) -> i
     }
 }
 
-/// All before the body.
+/// Formats the request line and headers.
 fn head((method, path): (&str, &str), headers: &[(&str, &str)], body: &[u8]) -> String {
     let mut head = format!("{method} {path} HTTP/1.1\r\nhost: kvd\r\n");
     if !body.is_empty() || method == "PUT" {

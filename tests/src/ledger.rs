@@ -1,6 +1,5 @@
-//! What clients were told, kept outside of every node: which writes were acknowledged, and which
-//! may or may not have been applied. Compared with what a cluster answers after a fault, it shows
-//! what was lost and what was made up.
+//! A client-side record of which writes were acknowledged and which are indeterminate. Comparing it
+//! with the cluster's contents after a fault reveals lost and fabricated values.
 
 use crate::PATIENCE;
 use bytes::Bytes;
@@ -13,13 +12,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 use tonic::Status;
 
-/// Each writer writes so many keys, again and again.
+/// The number of keys that each writer overwrites repeatedly.
 const KEYS_A_WRITER: u64 = 64;
 
-/// Deadline of a request, milliseconds.
+/// The request timeout, in milliseconds.
 const TIMEOUT_MS: u32 = 10_000;
 
-/// Writers, each with keys of its own, and what they know.
+/// A set of writers, each with its own keys and their expected state.
 pub struct Ledger {
     writers: Vec<Writer>,
     value_bytes: usize,
@@ -32,40 +31,41 @@ struct Writer {
     keys: BTreeMap<String, Known>,
 }
 
-/// What is known of one key.
+/// The expected state of one key.
 #[derive(Default)]
 struct Known {
-    /// The newest write that was acknowledged, and the context that came with it.
+    /// The latest acknowledged write and the context that it returned.
     sure: Option<(u64, Bytes)>,
-    /// A write after it whose outcome is not known. The key is not written again.
+    /// A later write whose outcome is unknown. Once this is set, the key is not written again.
     doubtful: Option<u64>,
 }
 
 impl Ledger {
-    /// Nothing written yet.
+    /// Creates a ledger with no writes.
     pub fn new(writers: usize, value_bytes: usize) -> Self {
         let writer = |name| Writer { name, next: 0, keys: BTreeMap::new() };
         let writers = (0..writers).map(writer).collect();
         Self { writers, value_bytes, acknowledged: Arc::default() }
     }
 
-    /// Writes acknowledged so far, counted on while others write.
+    /// Returns a shared counter of acknowledged writes, which can be read while writes are in
+    /// progress.
     pub fn acknowledged(&self) -> Arc<AtomicUsize> {
         Arc::clone(&self.acknowledged)
     }
 
-    /// Writes through `client` until `enough` writes more are acknowledged, or each writer has
-    /// failed once. Returns how they failed.
+    /// Writes through `client` until `enough` more writes are acknowledged or every writer has
+    /// failed once. Returns the errors.
     ///
     /// # Panics
-    /// If that takes longer than [`PATIENCE`].
+    /// If that takes longer than [`WAIT_TIMEOUT`].
     pub async fn write(&mut self, client: &Client, w: Option<u32>, enough: usize) -> Vec<Status> {
         let (count, bytes) = (&self.acknowledged, self.value_bytes);
         let deadline = Instant::now() + PATIENCE;
         let until = count.load(Ordering::Relaxed).saturating_add(enough);
         let writers = self.writers.iter_mut().map(|writer| async move {
             while count.load(Ordering::Relaxed) < until {
-                assert!(Instant::now() < deadline, "neither enough writes nor a failure in time");
+                assert!(Instant::now() < deadline, "timed out waiting for enough writes or a failure");
                 writer.write_one(client, w, bytes).await?;
                 count.fetch_add(1, Ordering::Relaxed);
             }
@@ -74,11 +74,12 @@ impl Ledger {
         join_all(writers).await.into_iter().filter_map(Result::err).collect()
     }
 
-    /// Reads every key through `client`, from `r` replicas; returns what is wrong with each that
-    /// lacks an acknowledged write. A replica that was just started may not be linked to yet.
+    /// Reads every key through `client` from `r` replicas, and returns a message for each key that
+    /// lost an acknowledged write. Failed reads are retried, because a restarted replica may not be
+    /// connected yet.
     ///
     /// # Panics
-    /// If a value is there that nobody wrote, or a key cannot be read within [`PATIENCE`].
+    /// If a key has a value that was never written, or cannot be read within [`WAIT_TIMEOUT`].
     pub async fn lost(&self, client: &Client, r: Option<u32>) -> Vec<String> {
         let mut lost = Vec::new();
         for (key, known) in self.writers.iter().flat_map(|writer| &writer.keys) {
@@ -99,17 +100,17 @@ impl Ledger {
             let found: Vec<u64> =
                 siblings.iter().map(|sibling| self.number(key, known, &sibling.value)).collect();
             let sure = known.sure.as_ref().map(|(number, _)| *number);
-            // The write in doubt is there in place of the one before it, or it is not.
+            // An indeterminate write either replaced the previous write or was not applied.
             let is_there =
                 found == sure.as_slice() || !found.is_empty() && found == known.doubtful.as_slice();
             if !is_there {
-                lost.push(format!("{key} should be at {sure:?}, is at {found:?}"));
+                lost.push(format!("{key}: expected write {sure:?}, found {found:?}"));
             }
         }
         lost
     }
 
-    /// Which write of `key` left `value`.
+    /// Returns the sequence number of the write that stored `value` under `key`.
     fn number(&self, key: &str, known: &Known, value: &[u8]) -> u64 {
         let text = String::from_utf8_lossy(value);
         let number = text.split('#').nth(1).and_then(|number| number.parse::<u64>().ok());
@@ -118,7 +119,7 @@ impl Ledger {
             Some(*number) <= last && value == value_of(key, *number, self.value_bytes)
         });
         let start = &value[..value.len().min(40)];
-        written.unwrap_or_else(|| panic!("nobody wrote this to {key}: {}", start.escape_ascii()))
+        written.unwrap_or_else(|| panic!("{key} has a value that was never written: {}", start.escape_ascii()))
     }
 }
 
@@ -133,7 +134,7 @@ impl Writer {
         self.next += 1;
         let mut keys = (number..).map(|turn| format!("w{}-k{}", self.name, turn % KEYS_A_WRITER));
         let in_doubt = |key: &String| self.keys.get(key).is_some_and(|k| k.doubtful.is_some());
-        let key = keys.find(|key| !in_doubt(key)).expect("few keys are in doubt");
+        let key = keys.find(|key| !in_doubt(key)).expect("at least one key has no indeterminate write");
         let known = self.keys.entry(key.clone()).or_default();
         let put = PutRequest {
             key: key.clone().into(),

@@ -11,7 +11,7 @@
 //! - [`siege`] sends malformed and abusive traffic to a test cluster.
 //! - [`pki`] creates valid and invalid certificates.
 //! - [`sources`] and [`readme`] read the source files and the documentation.
-//! - [`eventually`] polls with a deadline, and [`one_of_three`] retries a step with a time limit.
+//! - [`eventually`] polls with a deadline, and [`try_three_times`] retries a timing-sensitive step.
 
 pub mod check;
 pub mod faults;
@@ -37,18 +37,18 @@ pub use tests_macros::test;
 
 use std::time::{Duration, Instant};
 
-/// How long anything may take to come true before a test gives up on it. Generous: the machines
-/// that run tests are shared.
+/// The default timeout for waiting on a condition. It is generous because tests run on shared
+/// machines.
 pub const PATIENCE: Duration = Duration::from_secs(120);
 
-/// Between two looks at something that is waited for.
+/// The minimum interval between two checks of a condition.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// Polls until `look` finds something, and returns it. The longer it takes the less often: who looks
-/// takes time from what is looked at.
+/// Polls until `poll` returns a value, and returns that value. The interval grows with the elapsed
+/// time, because polling takes CPU time from the system under test.
 ///
 /// # Panics
-/// When [`PATIENCE`] is over; `what` says what was waited for.
+/// After [`WAIT_TIMEOUT`]. `what` describes the awaited condition in the panic message.
 pub fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     let begun = Instant::now();
     loop {
@@ -56,7 +56,7 @@ pub fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
             return found;
         }
         let waited = begun.elapsed();
-        assert!(waited < PATIENCE, "waited {} s in vain for {what}", PATIENCE.as_secs());
+        assert!(waited < PATIENCE, "timed out after {} s waiting for {what}", PATIENCE.as_secs());
         std::thread::sleep((waited / 20).clamp(PAUSE, 10 * PAUSE));
     }
 }
@@ -77,11 +77,11 @@ pub fn size<T>(default: T, full: T) -> T {
     if is_full { full } else { default }
 }
 
-/// Tries what has to come off within a time of its own, three times at most: a machine that stands
-/// still spoils one, what is wrong spoils each. What an attempt changed it has to put back itself.
+/// Runs a timing-sensitive step up to three times. A machine stall fails one attempt, whereas a
+/// real bug fails all three. Each attempt must undo its own changes.
 ///
 /// # Panics
-/// When none came off, with what was wrong with each.
+/// If all attempts fail. The message includes each attempt's error.
 pub fn one_of_three<T>(what: &str, mut attempt: impl FnMut() -> Result<T, String>) -> T {
     let mut wrong = Vec::new();
     while wrong.len() < 3 {
@@ -96,7 +96,7 @@ pub fn one_of_three<T>(what: &str, mut attempt: impl FnMut() -> Result<T, String
     panic!("{what}: {wrong:?}");
 }
 
-/// Random bytes of the operating system; what they are never matters to a test.
+/// Returns random bytes from the operating system. No test depends on their values.
 pub fn random_bytes(len: usize) -> Vec<u8> {
     let mut bytes = vec![0; len];
     getrandom::fill(&mut bytes).expect("the operating system's random source works");

@@ -1,8 +1,8 @@
-//! Load on a running cluster, as real clients make it, with all of it recorded.
+//! Generates realistic client load on a running cluster and records every operation.
 //!
-//! Sessions run beside each other; each does one operation at a time through a node that a seeded
-//! source picks, on a key it picks. A node that is gone costs its tries and stops nothing: the next
-//! try goes to another node under the same request id.
+//! Sessions run concurrently. Each runs one operation at a time, on a key and through a node chosen
+//! by a seeded RNG. If a node is down, the attempt fails and the session retries on another node
+//! with the same request ID.
 
 pub mod transport;
 
@@ -22,55 +22,56 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 use transport::{Reply, Request, Way};
 
-/// Of its time a try leaves one part in so many to the way back: the node gives up first, and says
-/// more about why than a client that stopped waiting could.
+/// An attempt reserves 1/N of its timeout for the response. The node then times out first, and
+/// gives a more detailed error than a client-side timeout would.
 const WAY_BACK: u32 = 10;
 
-/// After an operation that failed a session waits so long: a cluster that is all down is not asked
-/// a hundred thousand times a second.
+/// The delay after a failed operation, which prevents a busy loop when the whole cluster is down.
 const REST: Duration = Duration::from_millis(10);
 
-/// A final read is tried for so long, key by key.
+/// How long the final read of each key is retried.
 const FINAL_PATIENCE: Duration = Duration::from_secs(30);
 
-/// The factor by which [`Load::hurry`] raises the request rate.
+/// The factor by which [`Load::set_boost`] raises the request rate.
 const HURRY_FACTOR: u32 = 4;
 
-/// What kind of load.
+/// The parameters of a load.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// What every choice of every session comes from, but not how they fall between each other.
+    /// The seed for all random choices. It does not determine how sessions interleave.
     pub seed: u64,
-    /// The keyspace.
+    /// The keyspace to use.
     pub keyspace: String,
-    /// Whether that is strict, with R + W > N.
+    /// Whether the keyspace is strict, with R + W > N.
     pub strict: bool,
-    /// Whether its R is half of N or less, be it for a while.
+    /// Whether the keyspace's R is ever N/2 or less.
     pub reads_few: bool,
-    /// Whether the newest write wins there.
+    /// Whether the keyspace is last-write-wins.
     pub newest_wins: bool,
-    /// Sessions beside each other.
+    /// The number of concurrent sessions.
     pub sessions: u32,
-    /// Keys, `k0` on. Few make siblings and conflicts.
+    /// The number of keys, named `k0`, `k1` and so on. Fewer keys cause more siblings and
+    /// conflicts.
     pub keys: usize,
-    /// Operations a second of all sessions together; none: as many as go.
+    /// The total rate of all sessions, in operations per second. `None` means unlimited.
     pub per_second: Option<u32>,
-    /// Of a hundred operations, how many are gets.
+    /// The percentage of operations that are gets.
     pub get_percent: u8,
-    /// Of a hundred writes, how many are deletes. One without a context to send becomes a get.
+    /// The percentage of writes that are deletes. A delete for which the session has no context
+    /// becomes a get.
     pub delete_percent: u8,
-    /// Of a hundred puts, how many are made without the context the session has.
+    /// The percentage of puts that are sent without a context.
     pub blind_percent: u8,
-    /// Length of a value, at least that of its name.
+    /// The size of each value. A value is never shorter than its name.
     pub value_bytes: usize,
-    /// How long one operation may take, all tries together.
+    /// The timeout of one operation, including all attempts.
     pub deadline: Duration,
-    /// Tries of one operation, each through another node.
+    /// The maximum number of attempts per operation, each through a different node.
     pub tries: u32,
-    /// How clients connect.
+    /// The clients' connection settings.
     pub dial: Dial,
-    /// So many of the sessions speak HTTP, in the clear. What they hear names no dots: a history of
-    /// theirs is for figures and not for the checks.
+    /// The number of sessions that use plaintext HTTP. HTTP responses contain no dots, so such a
+    /// history is useful for statistics but not for the checkers.
     pub by_http: u32,
     /// Whether every other session sends its gets and puts as batches.
     pub in_batches: bool,
@@ -100,17 +101,17 @@ impl Default for Options {
     }
 }
 
-/// A load under way. Dropped, it ends.
+/// A running load generator, which stops when it is dropped.
 pub struct Load {
     shared: Arc<Shared>,
     sessions: Vec<JoinHandle<()>>,
-    /// Its own, so that it goes on while a test does something to the cluster.
+    /// A dedicated runtime, so that the load continues while the test manipulates the cluster.
     runtime: Runtime,
 }
 
 struct Shared {
     options: Options,
-    /// Name and address.
+    /// The name and address of each node.
     nodes: Vec<(String, String)>,
     recorder: Recorder,
     writes: AtomicU64,
@@ -119,10 +120,10 @@ struct Shared {
 }
 
 impl Load {
-    /// Begins, through these nodes, whether they are up or not.
+    /// Starts the load on the given nodes, which need not all be up.
     ///
     /// # Panics
-    /// If the machine has no thread left for it.
+    /// If the runtime's thread cannot be created.
     pub fn start(nodes: &[Node], options: Options) -> Self {
         let named = nodes.iter().map(|node| (node.name.clone(), node.address.clone()));
         let Options { seed, keyspace, strict, reads_few, newest_wins, .. } = options.clone();
@@ -136,23 +137,23 @@ impl Load {
         });
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
-        let runtime = runtime.expect("a runtime");
+        let runtime = runtime.expect("failed to create the runtime");
         let sessions = (0..shared.options.sessions)
             .map(|number| runtime.spawn(Session::new(Arc::clone(&shared), number).run()));
         Self { sessions: sessions.collect(), shared, runtime }
     }
 
-    /// The keys it uses.
+    /// Returns the keys that the load uses.
     pub fn keys(&self) -> impl Iterator<Item = String> {
         (0..self.shared.options.keys).map(|i| format!("k{i}"))
     }
 
-    /// The keyspace it uses.
+    /// Returns the keyspace that the load uses.
     pub fn keyspace(&self) -> &str {
         &self.shared.options.keyspace
     }
 
-    /// How many operations have been begun.
+    /// Returns the number of operations invoked so far.
     pub fn begun(&self) -> usize {
         self.shared.recorder.len()
     }
@@ -162,27 +163,29 @@ impl Load {
         self.shared.is_hurried.store(is_hurried, Ordering::Relaxed);
     }
 
-    /// Whether more than `count` operations of each kind in the mix have succeeded.
+    /// Returns whether more than `count` operations of each kind in the mix have succeeded.
     pub fn has_completed_of_each_kind(&self, count: usize) -> bool {
         let summary = Summary::of(&self.shared.recorder.history());
         let deletes = (self.shared.options.delete_percent > 0).then_some("delete");
         ["get", "put"].into_iter().chain(deletes).all(|kind| summary.of_kind(kind).ok > count)
     }
 
-    /// Ends it, and returns what was recorded: every operation under way is seen through.
+    /// Stops the load, waits for in-flight operations, and returns the history.
     ///
     /// # Panics
-    /// If a session had panicked.
+    /// If a session panicked.
     pub fn stop(mut self) -> History {
         self.rest();
         self.shared.recorder.history()
     }
 
-    /// Ends it, reads every key at R = `n`, all replicas, and returns all of it. The cluster should
-    /// be whole: a key that cannot be read within 30 s is left without a final read, which C1 tells.
+    /// Stops the load, reads every key from all `n` replicas, and returns the history.
+    ///
+    /// All nodes should be up. A key that cannot be read within 30 s gets no final read, which C1
+    /// reports.
     ///
     /// # Panics
-    /// If a session had panicked.
+    /// If a session panicked.
     pub fn stop_and_read_all(mut self, n: u32) -> History {
         self.rest();
         let reader = Session::new(Arc::clone(&self.shared), self.shared.options.sessions);
@@ -190,21 +193,21 @@ impl Load {
         self.shared.recorder.history()
     }
 
-    /// Begins no more operations, and sees those under way through.
+    /// Stops issuing operations and waits for those in flight.
     ///
     /// # Panics
-    /// If a session had panicked.
+    /// If a session panicked.
     pub fn rest(&mut self) {
         self.shared.stop.store(true, Ordering::Relaxed);
         for session in self.sessions.drain(..) {
-            self.runtime.block_on(session).expect("a session ends by itself");
+            self.runtime.block_on(session).expect("a load session panicked");
         }
     }
 }
 
 // === a session ===
 
-/// What a session knows of a key: a context, and what it covers.
+/// A session's latest context for a key, and the versions that it covers.
 #[derive(Clone, Default)]
 struct Known {
     context: Bytes,
@@ -215,21 +218,21 @@ struct Session {
     shared: Arc<Shared>,
     number: u32,
     rng: Rng,
-    /// To nodes that answered before.
+    /// Open connections, by node index.
     ways: BTreeMap<usize, Way>,
     known: BTreeMap<String, Known>,
 }
 
-/// A try that failed.
+/// A failed attempt.
 struct Failed {
     why: String,
-    /// Whether it may have been stored all the same.
+    /// Whether the write may have been stored despite the error.
     in_doubt: bool,
 }
 
 impl Session {
     fn new(shared: Arc<Shared>, number: u32) -> Self {
-        // Far apart, or the second session would go through what the first did, one step behind.
+        // Scramble the seed, so that one session does not repeat another's sequence at an offset.
         let rng = Rng::new(Rng::new(shared.options.seed ^ (u64::from(number) << 32)).bits());
         Self { shared, number, rng, ways: BTreeMap::new(), known: BTreeMap::new() }
     }
@@ -265,12 +268,12 @@ impl Session {
         }
     }
 
-    /// The next operation, and the context it is to send.
+    /// Chooses the next operation and the context to send with it.
     fn choose(&mut self) -> (String, Action, Known) {
         let Options { keys, get_percent, delete_percent, blind_percent, seed, .. } =
             self.shared.options;
         let key = key_name(self.rng.below(keys));
-        // All chosen every time: what one comes to must not shift the choices after it.
+        // Always draw all three numbers, so that one result does not shift later choices.
         let [get, delete, blind] =
             [get_percent, delete_percent, blind_percent].map(|percent| self.rng.percent(percent));
         let known = self.known.get(&key).cloned().unwrap_or_default();
@@ -289,7 +292,8 @@ impl Session {
         (key, action, known)
     }
 
-    /// Does one operation and records it. Whether it succeeded; none: the history is full.
+    /// Runs and records one operation. Returns whether it succeeded, or `None` if the history is
+    /// full.
     async fn operate(
         &mut self,
         key: &str,
@@ -336,8 +340,8 @@ impl Session {
         }
     }
 
-    /// One node after the other, until one answers. In doubt if any try was. Who cannot be connected
-    /// to was not asked: that is no try, of a client that knows several.
+    /// Tries nodes in turn until one succeeds. The failure is indeterminate if any attempt was. A
+    /// failed connect does not count as an attempt, because no request was sent.
     async fn try_in_turn(&mut self, request: &mut Request) -> (Vec<String>, Result<Reply, Failed>) {
         let Options { tries, deadline, .. } = self.shared.options;
         let (count, until) = (self.shared.nodes.len(), Instant::now() + deadline);
@@ -401,7 +405,7 @@ impl Session {
             Ok(Err(status)) => {
                 let told = detail(&status);
                 if told.is_some() {
-                    self.ways.insert(node, way); // else the transport failed: connect anew
+                    self.ways.insert(node, way); // without an error detail the transport failed, so reconnect
                 }
                 Err(Failed {
                     why: status.message().to_owned(),
@@ -409,7 +413,7 @@ impl Session {
                 })
             }
             Err(_) => {
-                let why = format!("no answer within {} ms", patience.as_millis());
+                let why = format!("no response within {} ms", patience.as_millis());
                 Err(Failed { why, in_doubt: request.is_write() })
             }
         }
@@ -417,18 +421,19 @@ impl Session {
 }
 
 impl Failed {
-    /// A connection of before was lost, and there is nobody to connect to anew.
+    /// Returns whether an earlier connection was lost and the reconnect was refused.
     fn is_refused_by_the_system(&self) -> bool {
         self.why == "Connection refused"
     }
 }
 
-/// Whether the node says that nothing was stored and nothing sent. Everything else may have been.
+/// Returns whether the node reported that nothing was stored or sent. After any other error, the
+/// write may have been applied.
 fn is_not_applied(told: Option<&v1::ErrorDetail>) -> bool {
     told.is_some_and(|detail| detail.outcome() == v1::Outcome::NotApplied)
 }
 
-/// What is recorded of a reply, and what the session knows by it.
+/// Converts a reply into a history entry and the session's new context for the key.
 fn learn(options: &Options, action: &Action, sent: Known, reply: Reply) -> (Answer, Known) {
     match reply {
         Reply::Get(reply) => {
@@ -444,7 +449,7 @@ fn learn(options: &Options, action: &Action, sent: Known, reply: Reply) -> (Answ
         Reply::Write(reply) => {
             let dot = dot(reply.dot);
             let covers = match action {
-                // The put itself; what it had covered is covered through it.
+                // The context covers this put, and transitively the versions that the put covered.
                 Action::Put { value, .. } => vec![Version { value: value.clone(), dot }],
                 _ => sent.covers,
             };
@@ -464,14 +469,14 @@ fn key_name(key: usize) -> String {
     format!("k{key}")
 }
 
-/// Names a context: the end of its seal.
+/// Returns a short identifier for a context: its last eight bytes, in hex.
 fn name_of(context: &Bytes) -> String {
     let seal = &context[context.len().saturating_sub(8)..];
     proto::format::hex(seal)
 }
 
-/// The bytes that are put for the value of this name. Half of the values cannot be compressed, so that nodes keep
-/// large ones and small ones, which go different ways.
+/// Generates the bytes of the value with this name. Half of the values are incompressible, so that
+/// the load exercises the storage paths for both large and small values.
 fn value_of(name: &str, bytes: usize) -> Vec<u8> {
     let mut value = name.as_bytes().to_vec();
     let mut rng =
@@ -487,44 +492,45 @@ fn value_of(name: &str, bytes: usize) -> Vec<u8> {
     value
 }
 
-/// The name of the value these bytes are, or what shows that they are none.
+/// Returns the name encoded in a value, or a description of the bytes if they are corrupt.
 fn name_in(value: &[u8], bytes: usize) -> String {
     let name = value.split(|byte| *byte == b'.').next().unwrap_or_default();
     match std::str::from_utf8(name) {
         Ok(name) if value_of(name, bytes) == value => name.to_owned(),
-        _ => format!("damaged {}", value.escape_ascii()),
+        _ => format!("corrupt {}", value.escape_ascii()),
     }
 }
 
-// === what came of it ===
+// === statistics ===
 
-/// A history in figures.
+/// Summary statistics for a history.
 #[derive(Clone, PartialEq, Default, Debug)]
 pub struct Summary {
-    /// Of gets, puts, deletes and final reads.
+    /// Statistics for gets, puts, deletes and final reads.
     pub kinds: BTreeMap<&'static str, Counts>,
 }
 
-/// The operations of one kind.
+/// Statistics for one kind of operation.
 #[derive(Clone, PartialEq, Default, Debug)]
 pub struct Counts {
-    /// Answered.
+    /// The number of successful operations.
     pub ok: usize,
-    /// Failed, with nothing stored.
+    /// The number of operations that failed without storing anything.
     pub failed: usize,
-    /// Nobody knows.
+    /// The number of operations with an unknown outcome.
     pub indeterminate: usize,
-    /// Why, of the first few that were not answered.
+    /// The error messages of the first few unsuccessful operations.
     why: Vec<String>,
-    /// Time to the answer, or until the client gave up: all, sorted.
+    /// The sorted latencies of all operations, measured until the response or until the client gave
+    /// up.
     latencies_us: Vec<u64>,
 }
 
-/// So many reasons are told.
+/// The maximum number of error messages to keep per kind of operation.
 const WHY_MAX: usize = 3;
 
 impl Summary {
-    /// Counts them.
+    /// Computes the statistics for a history.
     pub fn of(history: &History) -> Self {
         let mut summary = Self::default();
         for op in &history.ops {
@@ -536,7 +542,7 @@ impl Summary {
         summary
     }
 
-    /// Operations of this kind: `get`, `put`, `delete` or `final`.
+    /// Returns the statistics for `get`, `put`, `delete` or `final` operations.
     pub fn of_kind(&self, kind: &str) -> Counts {
         self.kinds.get(kind).cloned().unwrap_or_default()
     }
@@ -559,13 +565,13 @@ impl Counts {
         self.latencies_us.extend(took_ns.map(|ns| ns / 1000));
     }
 
-    /// Of all, how many were answered: 0 to 1; 1 of none.
+    /// Returns the fraction of operations that succeeded, or 1 if there were none.
     pub fn availability(&self) -> f64 {
         let all = self.ok + self.failed + self.indeterminate;
         if all == 0 { 1.0 } else { self.ok as f64 / all as f64 }
     }
 
-    /// So long took this part of them at most: 0.5, 0.99, 1.0 for the longest.
+    /// Returns a latency quantile, such as 0.5 for the median or 1.0 for the maximum.
     pub fn quantile_us(&self, part: f64) -> u64 {
         let last = self.latencies_us.len().saturating_sub(1);
         self.latencies_us.get((last as f64 * part) as usize).copied().unwrap_or(0)
@@ -583,7 +589,7 @@ fn kind(op: &Op) -> &'static str {
 
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "kind        ok  failed  unknown  answered   p50 ms   p99 ms   max ms")?;
+        writeln!(f, "kind        ok  failed  unknown   success   p50 ms   p99 ms   max ms")?;
         for (kind, counts) in &self.kinds {
             let Counts { ok, failed, indeterminate, .. } = counts;
             let answered = counts.availability() * 100.0;
@@ -609,9 +615,9 @@ mod tests {
         for bytes in [0, 4, 100] {
             assert_eq!(name_in(&value_of("w7-1", bytes), bytes), "w7-1");
         }
-        assert_eq!(name_in(b"w7-1..", 7), "damaged w7-1..");
-        assert_eq!(name_in(b"w7-1.x.", 7), "damaged w7-1.x.");
-        assert_eq!(name_in(b"", 7), "damaged ");
+        assert_eq!(name_in(b"w7-1..", 7), "corrupt w7-1..");
+        assert_eq!(name_in(b"w7-1.x.", 7), "corrupt w7-1.x.");
+        assert_eq!(name_in(b"", 7), "corrupt ");
     }
 
     #[test]
@@ -621,7 +627,7 @@ mod tests {
         };
         assert!(told(v1::Outcome::NotApplied));
         assert!(!told(v1::Outcome::Unknown) && !told(v1::Outcome::Unspecified));
-        assert!(!is_not_applied(None), "the transport failed: it may have arrived");
+        assert!(!is_not_applied(None), "after a transport error, the write may have been applied");
     }
 
     #[test]

@@ -1,10 +1,11 @@
-//! A network of its own for a test's cluster, in which links can be cut and packets lost. Nothing
-//! outside of it changes, and nothing leaves it.
+//! A private network for a test cluster, in which links can be cut and packets dropped. It does not
+//! affect the host's network, and no traffic leaves it.
 //!
-//! [`within`] runs a test on a thread in a private network namespace. Threads and processes that the
-//! test starts are in it as well; when the last of them has ended it is gone, however they ended.
-//! Node n1 listens on 127.0.0.2, n2 on 127.0.0.3, … and speaks from there, so rules can tell who
-//! sends to whom. Clients and `kvctl` speak from 127.0.0.1, which no rule is about.
+//! [`with_private_network`] runs a test on a thread in a new network namespace. Threads and
+//! processes that the test starts inherit the namespace, and the kernel removes it when the last of
+//! them exits. Node n1 uses 127.0.0.2, n2 uses 127.0.0.3 and so on, for both listening and
+//! connecting, so firewall rules can match on sender and receiver. Clients and `kvctl` connect from
+//! 127.0.0.1, which no rule matches.
 //!
 //! A test has to declare [`NETWORK`].
 
@@ -19,10 +20,10 @@ use std::sync::{Mutex, PoisonError};
 /// The port of every node.
 const PORT: u16 = 7400;
 
-/// Beyond that the last byte of their addresses would not do.
+/// The maximum number of nodes, limited by the last byte of their addresses.
 const NODES_MAX: usize = 250;
 
-/// A private network, and what is wrong with it now: each call below adds to that.
+/// A private network and its current faults. Faults accumulate until [`Self::heal`] is called.
 pub struct Net {
     rules: Mutex<Vec<String>>,
 }
@@ -34,7 +35,7 @@ pub struct Net {
 #[track_caller]
 pub fn within(test: impl FnOnce(&Net) + Send) {
     NETWORK.assert_declared();
-    try_within(test).expect("a private network");
+    try_within(test).expect("failed to create a private network");
 }
 
 pub(crate) fn probe() -> Result<(), Unmet> {
@@ -53,25 +54,25 @@ fn try_within(test: impl FnOnce(&Net) + Send) -> Result<(), Unmet> {
 }
 
 impl Net {
-    /// Moves this thread into a new network.
+    /// Moves this thread into a new network namespace.
     fn enter() -> Result<Self, Unmet> {
         let holder = Holder::start()?;
         enter(&holder.link())?;
-        drop(holder); // this thread keeps the network now
+        drop(holder); // this thread now keeps the namespace alive
         must(Command::new("ip").args(["link", "set", "lo", "up"]));
-        // What a packet filter needs the kernel may not have.
+        // The kernel may lack nftables support.
         attempt(Command::new("nft").args(["add", "table", "inet", "kvd"]))?;
         let net = Self { rules: Mutex::new(Vec::new()) };
         net.heal();
         Ok(net)
     }
 
-    /// `count` nodes in this network, made one cluster.
+    /// Starts a cluster of `count` nodes in this network.
     pub fn cluster(&self, count: usize) -> Cluster {
         self.cluster_with(count, |_| {})
     }
 
-    /// The same, each node prepared before its first start.
+    /// Like [`Self::cluster`], but calls `prepare` on each node before its first start.
     pub fn cluster_with(&self, count: usize, mut prepare: impl FnMut(&mut Node)) -> Cluster {
         assert!(count <= NODES_MAX);
         let mut position = 0;
@@ -82,31 +83,31 @@ impl Net {
         })
     }
 
-    /// From now on nothing gets from node `a` to node `b` (positions, 0 is n1) or back.
+    /// Drops all packets between nodes `a` and `b`. Nodes are given by index, where 0 is n1.
     pub fn cut(&self, a: usize, b: usize) {
         self.add([drop_between(a, b), drop_between(b, a)]);
     }
 
-    /// From now on nothing that node `from` sends gets to node `to`. TCP needs both ways: what `to`
-    /// sends arrives, and it is never told so.
+    /// Drops all packets from node `from` to node `to`. Packets from `to` still arrive, but their
+    /// TCP acknowledgements are lost.
     pub fn cut_one_way(&self, from: usize, to: usize) {
         self.add([drop_between(from, to)]);
     }
 
-    /// From now on no node of one side gets anything to one of the other, or back.
+    /// Partitions the network by dropping all packets between the two groups of nodes.
     pub fn split(&self, one: &[usize], other: &[usize]) {
         let pairs = one.iter().flat_map(|a| other.iter().map(move |b| (*a, *b)));
         self.add(pairs.flat_map(|(a, b)| [drop_between(a, b), drop_between(b, a)]));
     }
 
-    /// From now on so many of a hundred packets between nodes are lost, by chance.
+    /// Randomly drops the given percentage of packets between nodes.
     pub fn lossy(&self, percent: u8) {
         let nodes = format!("{}-{}", host(0), host(NODES_MAX - 1));
         let between = format!("ip saddr {nodes} ip daddr {nodes}");
         self.add([format!("{between} numgen random mod 100 < {percent} drop")]);
     }
 
-    /// All is well again.
+    /// Removes all network faults.
     pub fn heal(&self) {
         let mut rules = self.rules.lock().unwrap_or_else(PoisonError::into_inner);
         rules.clear();
@@ -120,27 +121,27 @@ impl Net {
     }
 }
 
-/// Moves this thread into the network that a link in `/proc` stands for.
+/// Moves this thread into the network namespace that a link in `/proc` refers to.
 #[cfg(target_os = "linux")]
 fn enter(link: &str) -> Result<(), Unmet> {
     use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
     use std::os::fd::AsFd;
-    let link = fs::File::open(link).expect("the network of a process that runs");
+    let link = fs::File::open(link).expect("failed to open the network namespace");
     match move_into_link_name_space(link.as_fd(), Some(LinkNameSpaceType::Network)) {
         Ok(()) => Ok(()),
         Err(rustix::io::Errno::PERM) => {
-            Err(Unmet::because("this process may not change its network"))
+            Err(Unmet::because("not permitted to change the network namespace"))
         }
-        Err(error) => panic!("cannot enter the private network: {error}"),
+        Err(error) => panic!("failed to enter the private network: {error}"),
     }
 }
 
 #[cfg(not(target_os = "linux"))]
 fn enter(_: &str) -> Result<(), Unmet> {
-    Err(Unmet::because("only Linux has private networks"))
+    Err(Unmet::because("network namespaces require Linux"))
 }
 
-/// The address of the node at a position.
+/// Returns the IP address of the node with the given index.
 pub fn host(position: usize) -> String {
     format!("127.0.0.{}", position + 2)
 }
@@ -149,8 +150,8 @@ fn drop_between(from: usize, to: usize) -> String {
     format!("ip saddr {} ip daddr {} drop", host(from), host(to))
 }
 
-/// Puts these rules in place of all others, in one step. On the way in: a packet that is refused on
-/// its way out is noticed by who sends it.
+/// Atomically replaces all firewall rules. The rules filter input, because a sender would notice a
+/// packet that is dropped on output.
 fn apply(rules: &[String]) {
     let mut script = "delete table inet kvd\ntable inet kvd {\n chain input {\n".to_owned();
     script += "  type filter hook input priority 0; policy accept;\n";
@@ -158,27 +159,27 @@ fn apply(rules: &[String]) {
     script += " }\n}\n";
     let mut nft = Command::new("nft");
     let nft = nft.args(["-f", "-"]).stdin(Stdio::piped()).stderr(Stdio::piped());
-    let mut nft = nft.spawn().expect("nft was found before");
-    let mut stdin = nft.stdin.take().expect("its standard input is a pipe");
-    stdin.write_all(script.as_bytes()).expect("nft reads");
+    let mut nft = nft.spawn().expect("failed to start nft");
+    let mut stdin = nft.stdin.take().expect("stdin is piped");
+    stdin.write_all(script.as_bytes()).expect("failed to write to nft");
     drop(stdin);
-    let done = nft.wait_with_output().expect("nft ends");
+    let done = nft.wait_with_output().expect("failed to wait for nft");
     assert!(done.status.success(), "nft: {}\n{script}", String::from_utf8_lossy(&done.stderr));
 }
 
-/// A process that has a network of its own, until this thread has entered it.
+/// A process that keeps a new network namespace alive until this thread has entered it.
 struct Holder(Child);
 
 impl Holder {
     fn start() -> Result<Self, Unmet> {
         let mut cat = Command::new("unshare");
-        // Ends with its standard input, so also when this process is killed.
+        // `cat` exits when its stdin closes, so it also exits if this process is killed.
         cat.args(["--net", "cat"]).stdin(Stdio::piped()).stdout(Stdio::null());
         let mut holder =
-            Self(cat.stderr(Stdio::piped()).spawn().expect("unshare was found before"));
-        let ours = fs::read_link("/proc/self/ns/net").expect("a network");
+            Self(cat.stderr(Stdio::piped()).spawn().expect("failed to start unshare"));
+        let ours = fs::read_link("/proc/self/ns/net").expect("failed to read the current network namespace");
         let entered = crate::eventually("a private network", || {
-            if holder.0.try_wait().expect("it is our child").is_some() {
+            if holder.0.try_wait().expect("failed to poll the child process").is_some() {
                 return Some(false);
             }
             (fs::read_link(holder.link()).ok()? != ours).then_some(true)
@@ -187,9 +188,9 @@ impl Holder {
             return Ok(holder);
         }
         let mut why = String::new();
-        let mut stderr = holder.0.stderr.take().expect("its standard error is a pipe");
-        let _ = std::io::Read::read_to_string(&mut stderr, &mut why); // what there is of it
-        assert!(why.contains("not permitted"), "unshare ended: {why}");
+        let mut stderr = holder.0.stderr.take().expect("stderr is piped");
+        let _ = std::io::Read::read_to_string(&mut stderr, &mut why); // best effort
+        assert!(why.contains("not permitted"), "unshare exited: {why}");
         Err(Unmet::because(why.trim()))
     }
 
@@ -200,7 +201,7 @@ impl Holder {
 
 impl Drop for Holder {
     fn drop(&mut self) {
-        let _ = self.0.kill(); // it may have ended
+        let _ = self.0.kill(); // the process may already have exited
         let _ = self.0.wait();
     }
 }

@@ -1,5 +1,4 @@
-//! Certificate authorities of a test's own, and what they sign: right certificates, and wrong ones of
-//! every kind.
+//! Test certificate authorities that issue valid certificates and various kinds of invalid ones.
 
 use proto::tls::NODE_NAME;
 use rcgen::{
@@ -14,35 +13,35 @@ use std::time::{Duration, SystemTime};
 pub struct Ca {
     issuer: Issuer<'static, KeyPair>,
     pem: String,
-    /// Certificates between what it signs and the CA that is trusted.
+    /// The intermediate certificates between this CA's leaves and the trusted root, in PEM form.
     between: String,
 }
 
-/// What is signed, unless changed: a node's certificate that is good today.
+/// The parameters of a certificate to issue. The constructors produce currently valid certificates.
 #[derive(Clone)]
 pub struct Leaf {
-    /// Its common name.
+    /// The common name.
     pub name: String,
-    /// Its other names.
+    /// The subject alternative names.
     pub names: Vec<String>,
-    /// From when it is good.
+    /// The start of the validity period.
     pub from: SystemTime,
-    /// Until when.
+    /// The end of the validity period.
     pub until: SystemTime,
-    /// What its extendedKeyUsage is for; empty: it has none, and is for everything.
+    /// The extendedKeyUsage purposes. If empty, the extension is omitted and any use is allowed.
     pub purposes: Vec<ExtendedKeyUsagePurpose>,
-    /// It is a CA's.
+    /// Whether this is a CA certificate.
     pub is_ca: bool,
 }
 
 impl Leaf {
-    /// A node's.
+    /// Returns the parameters of a node certificate.
     pub fn node(name: &str) -> Self {
         let names = [NODE_NAME, name, "localhost", "127.0.0.1"];
         Self { names: names.map(str::to_owned).into(), ..Self::client(name) }
     }
 
-    /// A client's.
+    /// Returns the parameters of a client certificate.
     pub fn client(name: &str) -> Self {
         let now = SystemTime::now();
         let hour = Duration::from_secs(3600);
@@ -57,7 +56,7 @@ impl Leaf {
     }
 
     fn params(&self) -> CertificateParams {
-        let mut params = CertificateParams::new(self.names.clone()).expect("names");
+        let mut params = CertificateParams::new(self.names.clone()).expect("invalid subject alternative name");
         params.distinguished_name = DistinguishedName::new();
         params.distinguished_name.push(DnType::CommonName, self.name.as_str());
         (params.not_before, params.not_after) = (self.from.into(), self.until.into());
@@ -70,35 +69,36 @@ impl Leaf {
 }
 
 impl Ca {
-    /// A new one.
+    /// Creates a self-signed root CA.
     pub fn new(name: &str) -> Self {
-        let mut params = CertificateParams::new(Vec::new()).expect("no names are good names");
+        let mut params = CertificateParams::new(Vec::new()).expect("an empty list of names is valid");
         params.distinguished_name = DistinguishedName::new();
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let key = KeyPair::generate().expect("a key");
-        let pem = params.self_signed(&key).expect("a certificate").pem();
+        let key = KeyPair::generate().expect("failed to generate a key");
+        let pem = params.self_signed(&key).expect("failed to sign the certificate").pem();
         Self { issuer: Issuer::new(params, key), pem, between: String::new() }
     }
 
-    /// One that this one signs. What it signs itself is put into a file together with its certificate.
+    /// Creates an intermediate CA signed by this one. The certificate files that it issues include
+    /// the chain.
     pub fn below(&self, leaf: &Leaf) -> Self {
         let params = Leaf { is_ca: true, ..leaf.clone() }.params();
-        let key = KeyPair::generate().expect("a key");
-        let pem = params.signed_by(&key, &self.issuer).expect("a certificate").pem();
+        let key = KeyPair::generate().expect("failed to generate a key");
+        let pem = params.signed_by(&key, &self.issuer).expect("failed to sign the certificate").pem();
         let between = pem.clone() + &self.between;
         Self { issuer: Issuer::new(params, key), pem, between }
     }
 
-    /// Its certificate, in PEM form.
+    /// Returns the CA's certificate in PEM form.
     pub fn pem(&self) -> &str {
         &self.pem
     }
 
-    /// Signs a certificate and puts `FILE.pem` and `FILE-key.pem` into a directory.
+    /// Issues a certificate and writes `FILE.pem` and `FILE-key.pem` to `dir`.
     pub fn sign(&self, dir: &Path, file: &str, leaf: &Leaf) -> (PathBuf, PathBuf) {
-        let pair = KeyPair::generate().expect("a key");
-        let made = leaf.params().signed_by(&pair, &self.issuer).expect("a certificate");
+        let pair = KeyPair::generate().expect("failed to generate a key");
+        let made = leaf.params().signed_by(&pair, &self.issuer).expect("failed to sign the certificate");
         let cert = dir.join(format!("{file}.pem"));
         let key = dir.join(format!("{file}-key.pem"));
         put(&cert, &(made.pem() + &self.between));
@@ -107,9 +107,9 @@ impl Ca {
     }
 }
 
-/// Puts a file in place in one step: who reads it meanwhile gets the old one or the new one.
+/// Replaces a file atomically, so that a concurrent reader sees either the old or the new contents.
 pub fn put(path: &Path, text: &str) {
     let beside = path.with_extension("new");
-    fs::write(&beside, text).expect("a file");
-    fs::rename(&beside, path).expect("its place");
+    fs::write(&beside, text).expect("failed to write the temporary file");
+    fs::rename(&beside, path).expect("failed to rename the temporary file");
 }

@@ -1,4 +1,5 @@
-//! Real processes: `kvd` nodes on loopback with data directories of their own, and `kvctl`.
+//! Runs real processes: `kvd` nodes on loopback addresses, each with its own data directory, and
+//! `kvctl`.
 
 use crate::{eventually, random_bytes};
 use proto::client::Client;
@@ -18,34 +19,34 @@ use std::time::Duration;
 
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Path of a binary of this workspace, beside the running test.
+/// Returns the path of a workspace binary from the same build as the running test.
 ///
 /// # Panics
-/// If it is not built: `cargo test --workspace` builds them all.
+/// If the binary is not built. `cargo test --workspace` builds them all.
 pub fn binary(name: &str) -> PathBuf {
-    let test = std::env::current_exe().expect("a test knows where it is");
+    let test = std::env::current_exe().expect("failed to locate the test executable");
     let beside = test.parent().and_then(Path::parent).expect("tests are in target/PROFILE/deps");
     let path = beside.join(name);
     assert!(path.exists(), "{} is not built: run cargo test --workspace", path.display());
     path
 }
 
-/// One `kvd` process, or the place of one that was stopped.
+/// A `kvd` node, whose process may be running or stopped.
 pub struct Node {
-    /// `n1`, `n2`, …
+    /// The node name, such as `n1`.
     pub name: String,
-    /// Where it listens.
+    /// The listen address.
     pub address: String,
-    /// Its data.
+    /// The data directory.
     pub data_dir: PathBuf,
-    /// Past which it takes no puts. 101, never, unless a test is about that: the machine that runs
-    /// the tests may be nearly full.
+    /// The disk usage above which the node rejects puts. The default, 101, disables the check
+    /// because the test machine's disk may be nearly full.
     pub disk_full_percent: u8,
-    /// Memory of its database for pages, MiB: little, where there are many nodes.
+    /// The size of the database page cache, in MiB. It is small because tests run many nodes.
     pub cache_mib: u32,
-    /// More of its environment: what a test breaks around it.
+    /// Additional environment variables, for configuration and fault injection.
     pub env: Vec<(&'static str, String)>,
-    /// What is run, if not the `kvd` of this build.
+    /// The executable to run instead of this build's `kvd`.
     pub program: Option<PathBuf>,
     /// Whether the test makes the node panic or exit on purpose. Otherwise either fails the test.
     pub may_fail: bool,
@@ -57,7 +58,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// A node that was never started, on a port that is free now.
+    /// Creates a node on a free port, without starting it.
     pub fn new(dir: &Path, name: &str) -> Self {
         Self {
             name: name.into(),
@@ -75,21 +76,21 @@ impl Node {
         }
     }
 
-    /// Secures it by the certificate of its name in a directory.
+    /// Enables TLS, using the certificate in `certs` that is named after the node.
     pub fn secure(&mut self, certs: &Path) {
         let own = client_files(certs, &self.name);
         self.env.retain(|(name, _)| !name.starts_with("KVD_TLS_"));
         let files = [("KVD_TLS_CA", own.ca), ("KVD_TLS_CERT", own.cert), ("KVD_TLS_KEY", own.key)];
-        let path = |file: Option<PathBuf>| file.expect("all three").display().to_string();
+        let path = |file: Option<PathBuf>| file.expect("the CA, certificate and key are all set").display().to_string();
         self.env.extend(files.map(|(name, file)| (name, path(file))));
     }
 
-    /// Starts the process and waits until it answers.
+    /// Starts the process and waits until it accepts connections.
     pub fn start(&mut self) {
         loop {
             match self.try_start() {
                 true => return,
-                // Another process took the port between our look and the start.
+                // Another process took the port after it was reserved.
                 false if self.log().contains("cannot listen") && !self.data_dir.exists() => {
                     self.address = free_address();
                 }
@@ -98,27 +99,27 @@ impl Node {
         }
     }
 
-    /// Starts the process and waits until it has opened its store and answers, or, then false, has
-    /// ended.
+    /// Starts the process and waits until it has opened its store and accepts connections. Returns
+    /// false if it exits instead.
     pub fn try_start(&mut self) -> bool {
         let told = self.log().len();
         self.spawn();
-        eventually(&format!("{} to answer", self.name), || {
+        eventually(&format!("{} to accept connections", self.name), || {
             if self.has_ended().is_some() {
                 self.is_exit_expected = true;
                 return Some(false);
             }
-            // It takes its port before it opens its store.
+            // The node binds its port before it opens its store.
             let is_open = self.log()[told..].contains(" listens ");
             (is_open && std::net::TcpStream::connect(&self.address).is_ok()).then_some(true)
         })
     }
 
     fn spawn(&mut self) {
-        assert!(self.child.is_none() || self.has_ended().is_some(), "{} runs already", self.name);
+        assert!(self.child.is_none() || self.has_ended().is_some(), "{} is already running", self.name);
         self.note_exit();
         self.is_exit_expected = false;
-        let log = File::options().create(true).append(true).open(&self.log).expect("a log file");
+        let log = File::options().create(true).append(true).open(&self.log).expect("failed to open the log file");
         let child = Command::new(self.program.clone().unwrap_or_else(|| binary("kvd")))
             .args(["--listen", &self.address, "--log", "kvd=debug,info"])
             .arg("--data-dir")
@@ -130,49 +131,49 @@ impl Node {
             .stdout(Stdio::null())
             .stderr(log)
             .spawn();
-        self.child = Some(child.expect("kvd starts"));
+        self.child = Some(child.expect("failed to start kvd"));
     }
 
-    /// kill -9.
+    /// Kills the process with SIGKILL.
     pub fn kill(&mut self) {
         self.note_exit();
         if let Some(mut child) = self.child.take() {
-            child.kill().expect("a child can be killed");
-            child.wait().expect("a killed child ends");
+            child.kill().expect("failed to kill the node");
+            child.wait().expect("failed to wait for the killed node");
         }
     }
 
-    /// SIGTERM, and the exit status it leads to.
+    /// Sends SIGTERM and returns the exit status.
     pub fn stop(&mut self) -> ExitStatus {
         self.note_exit();
         self.signal(Signal::TERM);
-        let mut child = self.child.take().expect("it runs");
-        eventually(&format!("{} to stop", self.name), || child.try_wait().expect("it is our child"))
+        let mut child = self.child.take().expect("the node is running");
+        eventually(&format!("{} to stop", self.name), || child.try_wait().expect("failed to poll the node"))
     }
 
     /// Sends a signal.
     pub fn signal(&self, signal: Signal) {
-        let child = self.child.as_ref().expect("it runs");
-        kill_process(Pid::from_child(child), signal).expect("our child can be signalled");
+        let child = self.child.as_ref().expect("the node is running");
+        kill_process(Pid::from_child(child), signal).expect("failed to signal the node");
     }
 
-    /// How it ended, if it has.
+    /// Returns the exit status if the process has exited.
     pub fn has_ended(&mut self) -> Option<ExitStatus> {
-        self.child.as_mut()?.try_wait().expect("it is our child")
+        self.child.as_mut()?.try_wait().expect("failed to poll the node")
     }
 
-    /// Waits until it has ended by itself.
+    /// Waits for the process to exit on its own.
     pub fn wait_for_end(&mut self) -> ExitStatus {
         self.is_exit_expected = true;
-        eventually(&format!("{} to end", self.name), || self.has_ended())
+        eventually(&format!("{} to exit", self.name), || self.has_ended())
     }
 
-    /// Process id.
+    /// Returns the process ID.
     pub fn pid(&self) -> u32 {
-        self.child.as_ref().expect("it runs").id()
+        self.child.as_ref().expect("the node is running").id()
     }
 
-    /// All it logged.
+    /// Returns the node's complete log.
     pub fn log(&self) -> String {
         fs::read_to_string(&self.log).unwrap_or_default()
     }
@@ -186,7 +187,8 @@ impl Node {
         panic.or(exit).filter(|_| !self.may_fail).map(|what| format!("{}: {what}", self.name))
     }
 
-    /// A node that is removed from its cluster exits successfully on its own.
+    /// Records an unexpected exit. A successful exit is not unexpected, because a node exits on its
+    /// own when it is removed from its cluster.
     fn note_exit(&mut self) {
         let failed = self.has_ended().filter(|status| !status.success() && !self.is_exit_expected);
         self.unexpected_exit = self.unexpected_exit.or(failed);
@@ -207,33 +209,33 @@ pub fn start_all(nodes: &mut [Node]) {
     std::thread::scope(|scope| nodes.iter_mut().for_each(|node| _ = scope.spawn(|| node.start())));
 }
 
-/// Several nodes that were made one cluster. Its files are kept when the test fails.
+/// A test cluster. Its data and logs are kept if the test fails.
 pub struct Cluster {
-    /// The nodes, by position: `nodes[0]` is n1.
+    /// The nodes in order: `nodes[0]` is n1.
     pub nodes: Vec<Node>,
-    /// What its clients are secured with: nothing, unless it was made so.
+    /// The TLS files for clients. They are unset unless the cluster uses TLS.
     pub files: ClientFiles,
     dir: Option<tempfile::TempDir>,
     runtime: tokio::runtime::Runtime,
 }
 
 impl Cluster {
-    /// `count` nodes, made a cluster by `kvctl cluster init`.
+    /// Starts `count` nodes and forms a cluster with `kvctl cluster init`.
     pub fn start(count: usize) -> Self {
         Self::start_with(count, |_| {})
     }
 
-    /// The same, each node prepared before its first start.
+    /// Like [`Self::start`], but calls `prepare` on each node before its first start.
     pub fn start_with(count: usize, prepare: impl FnMut(&mut Node)) -> Self {
         Self::blank_with(count, prepare).init()
     }
 
-    /// The same, secured by certificates that `kvd certs dev` made.
+    /// Like [`Self::start_with`], but enables TLS with certificates from `kvd certs dev`.
     pub fn secured_with(count: usize, prepare: impl FnMut(&mut Node)) -> Self {
         Self::secured_blank_with(count, prepare).init()
     }
 
-    /// Makes it a cluster.
+    /// Forms a cluster from the running nodes.
     pub fn init(self) -> Self {
         let cluster = self;
         let members: Vec<String> =
@@ -244,20 +246,20 @@ impl Cluster {
         cluster
     }
 
-    /// `count` nodes that have not been given a cluster.
+    /// Starts `count` nodes without forming a cluster.
     pub fn blank(count: usize) -> Self {
         Self::blank_with(count, |_| {})
     }
 
-    /// The same, each node prepared before its first start.
+    /// Like [`Self::blank`], but calls `prepare` on each node before its first start.
     pub fn blank_with(count: usize, prepare: impl FnMut(&mut Node)) -> Self {
-        let dir = tempfile::tempdir().expect("a temporary directory");
+        let dir = tempfile::tempdir().expect("failed to create a temporary directory");
         Self::blank_in(dir, ClientFiles::default(), count, prepare)
     }
 
-    /// The same, secured by certificates that `kvd certs dev` made.
+    /// Like [`Self::blank_with`], but enables TLS with certificates from `kvd certs dev`.
     pub fn secured_blank_with(count: usize, mut prepare: impl FnMut(&mut Node)) -> Self {
-        let dir = tempfile::tempdir().expect("a temporary directory");
+        let dir = tempfile::tempdir().expect("failed to create a temporary directory");
         let certs = dir.path().join("certs");
         make_certs(&certs, count, &["admin"]);
         let files = client_files(&certs, "admin");
@@ -278,51 +280,51 @@ impl Cluster {
         nodes.iter_mut().for_each(prepare);
         start_all(&mut nodes);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        Self { nodes, files, dir: Some(dir), runtime: runtime.expect("a runtime") }
+        Self { nodes, files, dir: Some(dir), runtime: runtime.expect("failed to create the runtime") }
     }
 
-    /// The cluster's directory.
+    /// Returns the directory that holds the cluster's data and logs.
     pub fn dir(&self) -> &Path {
-        self.dir.as_ref().expect("it is there until the end").path()
+        self.dir.as_ref().expect("the directory exists until the cluster is dropped").path()
     }
 
-    /// `kvctl ARGS`, set to reach the cluster through n1, then the others.
+    /// Builds a `kvctl ARGS` command with all nodes as endpoints, starting with n1.
     pub fn kvctl(&self, args: &[&str]) -> Kvctl {
         let all: Vec<&str> = self.nodes.iter().map(|node| node.address.as_str()).collect();
         Kvctl::new(self.dir(), &all.join(","), args).secured_by(&self.files)
     }
 
-    /// `kvctl ARGS`, set to reach only node `position`.
+    /// Builds a `kvctl ARGS` command with node `position` as its only endpoint.
     pub fn kvctl_via(&self, position: usize, args: &[&str]) -> Kvctl {
         Kvctl::new(self.dir(), &self.nodes[position].address, args).secured_by(&self.files)
     }
 
-    /// Runs async code of a test.
+    /// Runs a future to completion on the cluster's runtime.
     pub fn block_on<T>(&self, work: impl Future<Output = T>) -> T {
         self.runtime.block_on(work)
     }
 
-    /// How its clients connect.
+    /// Returns the connection settings for clients.
     pub fn dial(&self) -> Dial {
-        Dial { tls: ClientTls::load(&self.files).expect("the files of clients"), from: None }
+        Dial { tls: ClientTls::load(&self.files).expect("failed to load the client TLS files"), from: None }
     }
 
-    /// A client of node `position`.
+    /// Returns a client connected to node `position`.
     pub fn client(&self, position: usize) -> Client {
-        self.try_client(position).expect("the node answers")
+        self.try_client(position).expect("failed to connect to the node")
     }
 
-    /// A client of node `position`, if it answers.
+    /// Returns a client connected to node `position`, or `None` if the connection fails.
     pub fn try_client(&self, position: usize) -> Option<Client> {
         let address = [self.nodes[position].address.clone()];
         let dial = self.dial();
         self.block_on(Client::connect_by(&dial, &address, CLIENT_TIMEOUT)).ok()
     }
 
-    /// Waits until node `position` sees exactly these nodes up.
+    /// Waits until node `position` reports exactly these nodes as up.
     pub fn wait_until_up(&self, position: usize, up: &[&str]) {
         let mut client = None;
-        eventually(&format!("{up:?} to be up for n{}", position + 1), || {
+        eventually(&format!("n{} to report {up:?} as up", position + 1), || {
             // Polling with kvctl would cost more CPU time than the nodes use.
             let connected = client.take().or_else(|| self.try_client(position))?;
             let request = GetClusterRequest { events_since: u64::MAX, ask: false };
@@ -337,43 +339,44 @@ impl Cluster {
         });
     }
 
-    /// Nodes of one release need no HTTP between them; should it be there nevertheless, nothing but the log and
-    /// the processors would tell.
+    /// Asserts that no peer connection has fallen back to gRPC. Nodes of the same release never
+    /// need the fallback, and it would show only in the log and in CPU usage.
     ///
     /// # Panics
-    /// When there is a link that goes by gRPC.
+    /// If any peer connection uses gRPC.
     pub fn is_linked_without_grpc(&self) {
         for node in &self.nodes {
             assert!(!node.log().contains("an older kvd is there"), "{}", node.log());
         }
     }
 
-    /// Node `on`'s own copy of a key of keyspace `default`, asked through node `via`.
+    /// Reads node `on`'s local copy of a key in the `default` keyspace, through node `via`.
     pub fn copy(&self, via: usize, on: &str, key: &[u8]) -> ReadCopyReply {
         self.copy_in("default", via, on, key)
     }
 
-    /// The same of a key of any keyspace. A node to which a link is just coming back is asked again.
+    /// Reads node `on`'s local copy of a key in `keyspace`, through node `via`. Retries while `on`
+    /// is unreachable.
     ///
     /// # Panics
-    /// When it refuses.
+    /// If the request fails for any other reason.
     pub fn copy_in(&self, keyspace: &str, via: usize, on: &str, key: &[u8]) -> ReadCopyReply {
         let (node, keyspace) = (on.into(), keyspace.into());
         let request = ReadCopyRequest { node, keyspace, key: key.to_vec().into() };
         let client = self.client(via);
-        eventually(&format!("the copy of {on}"), || {
+        eventually(&format!("the copy on {on}"), || {
             let request = request.clone();
             let reply = self.block_on(async { client.admin().read_copy(request).await });
             let reply = reply.map(tonic::Response::into_inner);
             let code = reply.as_ref().err().and_then(detail).map(|detail| detail.code());
-            (code != Some(ErrorCode::NodeUnreachable)).then(|| reply.expect("a copy"))
+            (code != Some(ErrorCode::NodeUnreachable)).then(|| reply.expect("failed to read the copy"))
         })
     }
 }
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        // Before the directory is removed, because the logs are in it.
+        // Collect failures before the directory is removed, because it contains the logs.
         let failures: Vec<String> = self.nodes.iter_mut().filter_map(Node::failure).collect();
         if !std::thread::panicking() && failures.is_empty() {
             return;
@@ -391,14 +394,14 @@ impl Drop for Cluster {
     }
 }
 
-/// A `kvctl` command about to be run.
+/// A builder for a `kvctl` command.
 pub struct Kvctl {
     command: Command,
     stdin: Vec<u8>,
 }
 
 impl Kvctl {
-    /// With a home of its own, so that no file of the person who runs the test plays a part.
+    /// Creates a command with its own `HOME`, so that the user's files do not affect the test.
     pub fn new(home: &Path, endpoints: &str, args: &[&str]) -> Self {
         let mut command = Command::new(binary("kvctl"));
         command
@@ -411,7 +414,7 @@ impl Kvctl {
         Self { command, stdin: Vec::new() }
     }
 
-    /// Shows these certificates.
+    /// Sets the TLS files that kvctl uses.
     pub fn secured_by(mut self, files: &ClientFiles) -> Self {
         for (name, file) in [("CA", &files.ca), ("CERT", &files.cert), ("KEY", &files.key)] {
             let name = format!("KVCTL_TLS_{name}");
@@ -423,79 +426,80 @@ impl Kvctl {
         self
     }
 
-    /// More arguments.
+    /// Appends arguments.
     pub fn args_of(mut self, args: &[String]) -> Self {
         self.command.args(args);
         self
     }
 
-    /// What it reads from standard input.
+    /// Sets the command's standard input.
     pub fn stdin(mut self, bytes: &[u8]) -> Self {
         self.stdin = bytes.to_vec();
         self
     }
 }
 
-/// Starts it and lets it run, with nothing to read and nobody who listens.
+/// Starts kvctl in the background, with its standard streams connected to `/dev/null`.
 pub fn begin(mut kvctl: Kvctl) -> Child {
     let nothing = Stdio::null;
     let command = kvctl.command.stdin(nothing()).stdout(nothing()).stderr(nothing());
-    command.spawn().expect("kvctl starts")
+    command.spawn().expect("failed to start kvctl")
 }
 
-/// Runs it to its end.
+/// Runs kvctl to completion and captures its output.
 pub fn run(kvctl: Kvctl) -> Output {
     let Kvctl { mut command, stdin } = kvctl;
-    let mut child = command.stdin(Stdio::piped()).spawn().expect("kvctl starts");
-    let mut pipe = child.stdin.take().expect("its standard input is a pipe");
+    let mut child = command.stdin(Stdio::piped()).spawn().expect("failed to start kvctl");
+    let mut pipe = child.stdin.take().expect("stdin is piped");
     let writer = std::thread::spawn(move || {
-        let _ = pipe.write_all(&stdin); // it may not want it
+        let _ = pipe.write_all(&stdin); // kvctl may exit without reading its input
     });
-    let output = child.wait_with_output().expect("kvctl ends");
-    writer.join().expect("the writer ends");
+    let output = child.wait_with_output().expect("failed to wait for kvctl");
+    writer.join().expect("the stdin writer panicked");
     output
 }
 
-/// Runs it and returns what it printed.
+/// Runs kvctl and returns its standard output.
 ///
 /// # Panics
-/// If it fails.
+/// If the command fails.
 pub fn ok(kvctl: Kvctl) -> Vec<u8> {
     let output = run(kvctl);
     assert!(output.status.success(), "{}: {}", output.status, text(&output.stderr));
     output.stdout
 }
 
-/// The current and the peak resident memory of a process, in KiB.
+/// Returns the current and the peak resident memory of a process, in KiB.
 ///
 /// # Panics
-/// If it has ended.
+/// If the process has exited.
 pub fn memory_kib(pid: u32) -> (u64, u64) {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("it runs");
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("the process is running");
     let number = |name: &str| {
         let line = status.lines().find_map(|line| line.strip_prefix(name));
         let kib = line.and_then(|line| line.trim().trim_end_matches(" kB").trim().parse().ok());
-        kib.expect("a number of KiB")
+        kib.expect("failed to parse the memory size")
     };
     (number("VmRSS:"), number("VmHWM:"))
 }
 
-/// Bytes as text.
+/// Converts bytes to a string, replacing invalid UTF-8.
 pub fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// Has `kvd certs dev` make certificates: of the nodes `n1` on, and of clients.
+/// Runs `kvd certs dev` to generate certificates for the given clients and for nodes `n1`, `n2` and
+/// so on.
 pub fn make_certs(dir: &Path, nodes: usize, clients: &[&str]) {
     let mut command = Command::new(binary("kvd"));
     command.args(["certs", "dev", "--out"]).arg(dir);
     command.args((1..=nodes).map(|number| format!("--node=n{number}")));
     command.args(clients.iter().map(|client| format!("--client={client}")));
-    let made = command.output().expect("kvd starts");
+    let made = command.output().expect("failed to start kvd");
     assert!(made.status.success(), "{}", text(&made.stderr));
 }
 
-/// Where those of `name` are.
+/// Returns the paths of the TLS files for `name` in `dir`.
 pub fn client_files(dir: &Path, name: &str) -> ClientFiles {
     ClientFiles {
         ca: Some(dir.join("ca.pem")),
@@ -504,17 +508,17 @@ pub fn client_files(dir: &Path, name: &str) -> ClientFiles {
     }
 }
 
-/// Gives a node an address that no client has, as in a network: by it they are told apart where
-/// nothing is secured. Nodes are named `n1` on.
+/// Gives a node a loopback IP address that no client uses, as on a real network. Without TLS, peers
+/// are distinguished from clients by address.
 ///
 /// # Panics
-/// If it is named otherwise.
+/// If the node's name is not `n` followed by a number.
 pub fn own_address(node: &mut Node) {
-    let number: u8 = node.name.trim_start_matches('n').parse().expect("a number after n");
+    let number: u8 = node.name.trim_start_matches('n').parse().expect("the node name is n followed by a number");
     node.address = node.address.replacen("127.0.0.1:", &format!("127.0.0.{}:", number + 1), 1);
 }
 
-/// A loopback address that is reserved for this process: see [`free_ports`].
+/// Returns a loopback address with a port that is reserved for this process: see [`free_ports`].
 pub fn free_address() -> String {
     format!("127.0.0.1:{}", free_ports(1))
 }

@@ -1,16 +1,17 @@
-//! Pages of the docs, read as scripts: in `console` blocks `$ command` lines, each followed by what it
-//! prints. In the expected output `[..]` stands for anything within a line and `...` for any lines.
+//! Parses documentation pages as test scripts. A `console` block contains `$ command` lines, each
+//! followed by its expected output. In that output, `[..]` matches any text within a line and `...`
+//! matches any number of lines.
 
-/// One command of a page and what it should print, standard output and error together.
+/// A documented command and its expected output, with stdout and stderr combined.
 #[derive(PartialEq, Eq, Debug)]
 pub struct Step {
-    /// The command, for a shell.
+    /// The shell command line.
     pub command: String,
-    /// The expected lines.
+    /// The expected output lines.
     pub expected: Vec<String>,
 }
 
-/// The fenced blocks of a Markdown text: the language of each, and its lines.
+/// Returns the language and the lines of each fenced code block in a Markdown text.
 pub fn blocks(markdown: &str) -> Vec<(&str, Vec<&str>)> {
     let mut blocks = Vec::new();
     let mut lines = markdown.lines();
@@ -22,7 +23,7 @@ pub fn blocks(markdown: &str) -> Vec<(&str, Vec<&str>)> {
     blocks
 }
 
-/// The steps in the `console` blocks of a Markdown text, in order.
+/// Returns the steps in the `console` blocks of a Markdown text, in order.
 pub fn steps(markdown: &str) -> Vec<Step> {
     let mut steps: Vec<Step> = Vec::new();
     let consoles = blocks(markdown).into_iter().filter(|(language, _)| *language == "console");
@@ -36,7 +37,7 @@ pub fn steps(markdown: &str) -> Vec<Step> {
     steps
 }
 
-/// Whether `printed` is what was `expected`.
+/// Returns whether the `printed` lines match the `expected` patterns.
 pub fn matches(expected: &[String], printed: &[&str]) -> bool {
     match expected {
         [] => printed.is_empty(),

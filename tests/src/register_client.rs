@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 /// Sends random operations through random nodes, without retries, and returns them by key index.
 ///
 /// # Panics
-/// If a value is read that is none of its own.
+/// If a read returns a value that these clients cannot have written.
 pub async fn run_client(
     (who, keys): (u64, usize),
     (dial, nodes): (Dial, Vec<String>),
@@ -24,7 +24,7 @@ pub async fn run_client(
 ) -> Vec<(usize, Step)> {
     let mut clients: Vec<Option<Client>> = nodes.iter().map(|_| None).collect();
     let (mut steps, mut number) = (Vec::new(), who << 32);
-    // Of each key the value that was there last, and its context.
+    // The last value read from each key, and its context.
     let mut seen: Vec<Option<(u64, Bytes)>> = vec![None; keys];
     while !is_over.load(Ordering::Relaxed) {
         tokio::time::sleep(Duration::from_millis(2)).await;
@@ -47,12 +47,12 @@ pub async fn run_client(
                 continue;
             };
             let (answered, reply) = (Some(began.elapsed().as_nanos() as u64), reply.into_inner());
-            let state = reply.siblings.first().map(|it| text(&it.value).parse().expect("a number"));
+            let state = reply.siblings.first().map(|it| text(&it.value).parse().expect("the value is a number"));
             seen[key] = state.map(|state| (state, reply.context));
             steps.push((key, Step { asked, answered, found: Found::This(state), left: None }));
             continue;
         }
-        // What has to be there, and what is there afterwards.
+        // Choose the precondition and the state that it requires.
         let (only_if, context, wanted) = match (what, &seen[key]) {
             (5, _) => (OnlyIf::Absent, Bytes::new(), Some(None)),
             (6, Some((value, context))) => (OnlyIf::Unchanged, context.clone(), Some(Some(*value))),
@@ -84,7 +84,7 @@ pub async fn run_client(
                 let detail = proto::error::detail(&status);
                 match detail.map(|detail| (detail.code(), detail.outcome())) {
                     Some((ErrorCode::ConditionFailed, _)) => {
-                        let found = Found::Not(wanted.expect("there was a condition"));
+                        let found = Found::Not(wanted.expect("only a conditional write can fail its condition"));
                         Step { asked, answered, found, left: None }
                     }
                     Some((_, Outcome::NotApplied)) => continue,

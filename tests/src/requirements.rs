@@ -1,8 +1,9 @@
-//! What a test needs from the machine besides Rust, a C compiler and a shell.
+//! Test prerequisites beyond Rust, a C compiler and a shell.
 //!
 //! A test declares its requirements with `#[test(needs(...))]`. The runner probes them in every run
 //! and reports the test as ignored if one is not met. If `CI` is set, a missing tool that `.ci/run`
-//! installs fails the test instead. A refusal by the kernel or a sandbox is never a failure.
+//! installs fails the test instead. An operation denied by the kernel or a sandbox is never a
+//! failure.
 
 use crate::faults::{Failing, Mount};
 use std::collections::BTreeMap;
@@ -19,7 +20,7 @@ pub struct Requirement {
     pub probe: fn() -> Result<(), Unmet>,
 }
 
-/// Why a requirement is not met.
+/// The reason why a requirement is not met.
 #[derive(Clone, Debug)]
 pub struct Unmet {
     reason: String,
@@ -29,7 +30,8 @@ pub struct Unmet {
 }
 
 impl Unmet {
-    /// A refused operation or an optional input, which skips the test in CI too.
+    /// Creates a reason that skips the test even in CI, such as a denied operation or a missing
+    /// optional input.
     pub fn because(reason: impl Into<String>) -> Self {
         Self { reason: reason.into(), ci_waiver: None }
     }
@@ -39,19 +41,19 @@ impl Unmet {
 pub const NETWORK: Requirement =
     Requirement { name: "a network namespace", probe: crate::net::probe };
 
-/// [`Mount::tmpfs`].
+/// Permission to mount a tmpfs: see [`Mount::tmpfs`].
 pub const TMPFS: Requirement =
     Requirement { name: "a tmpfs mount", probe: || Mount::try_tmpfs(1).map(drop) };
 
-/// [`Mount::disk`].
+/// Permission to mount a loop device: see [`Mount::disk`].
 pub const LOOP_DEVICE: Requirement =
     Requirement { name: "a loop device", probe: || Mount::try_disk(16).map(drop) };
 
-/// [`Failing`].
+/// System call fault injection with strace: see [`SyscallFault`].
 pub const STRACE: Requirement =
     Requirement { name: "system call injection", probe: Failing::probe };
 
-/// [`crate::faults::Shim`].
+/// Support for `LD_PRELOAD`: see [`crate::faults::Shim`].
 pub const PRELOAD: Requirement =
     Requirement { name: "a preloaded library", probe: || linux().and_then(|()| tools(&["cc"])) };
 
@@ -150,18 +152,18 @@ pub fn root() -> Result<(), Unmet> {
     is_root.then_some(()).ok_or_else(|| Unmet::because("not running as root"))
 }
 
-/// The Python interpreter: `KVD_PYTHON`, or `python3`.
+/// Returns the Python interpreter: `KVD_PYTHON` if set, otherwise `python3`.
 pub fn python() -> String {
     variable("KVD_PYTHON").unwrap_or_else(|| "python3".to_owned())
 }
 
-/// The path in `KVD_OLD`.
+/// Returns the path of an earlier release's `kvd`, from `KVD_OLD`.
 ///
 /// # Panics
 /// If the test has not declared [`OLD_RELEASE`].
 pub fn old_release() -> PathBuf {
     OLD_RELEASE.assert_declared();
-    variable("KVD_OLD").expect("the runner has checked it").into()
+    variable("KVD_OLD").expect("the runner has checked that KVD_OLD is set").into()
 }
 
 pub(crate) fn linux() -> Result<(), Unmet> {

@@ -1,7 +1,9 @@
-//! A cluster under load, in a sloppy keyspace and in a strict one, to which something is done. After
-//! it, and without anybody reading a key, it must come to rest: no hints left, every replica the
-//! same, nothing more to repair. Then every value a client was promised must be there, and none that
-//! was deleted.
+//! Runs a cluster under load in a sloppy and a strict keyspace while a test injects faults or
+//! changes the topology.
+//!
+//! Afterwards the cluster must converge without the help of reads: no pending hints, identical
+//! replicas and nothing left to repair. Every acknowledged value must then be present, and no
+//! deleted value may reappear.
 
 use crate::check;
 use crate::eventually;
@@ -15,65 +17,66 @@ use proto::v1::{
 use std::fmt;
 use std::time::{Duration, Instant};
 
-/// N, R and W of both keyspaces, unless a test is about others.
+/// The default N, R and W of both keyspaces.
 const QUORUM: (u32, u32, u32) = (3, 2, 2);
 
-/// How long a client waits for an answer, both tries together: a machine that stands still for a
-/// second or two must not count as a request that failed.
+/// The client timeout, including both attempts. It is long enough that a machine stall of a second
+/// or two does not count as a failed request.
 const DEADLINE: Duration = Duration::from_secs(8);
 
-/// Nodes compare so often, and take away a tombstone that all have held for so long: in a test
-/// nothing may wait for minutes, and nothing under way lasts longer than the second.
+/// A short anti-entropy interval and tombstone grace period, so that tests do not wait for minutes.
+/// No request stays in flight for longer than the grace period.
 const SETTINGS: [(&str, &str); 2] = [("KVD_REPAIR_EVERY", "3s"), ("KVD_GC_AFTER", "12s")];
 
 /// A history is checked once more than this many operations of each kind have succeeded.
 const OPERATIONS_OF_EACH_KIND: usize = 20;
 
-/// The cluster and its loads.
+/// A cluster together with its load generators.
 pub struct Scenario {
-    /// The nodes.
+    /// The cluster under test.
     pub cluster: Cluster,
     loads: Vec<Load>,
     n: u32,
     besides: Vec<String>,
 }
 
-/// What came of it.
+/// The results of a scenario.
 #[derive(Debug)]
 pub struct Ended {
-    /// From the end of the load until nothing was left to hand over or to repair.
+    /// The time from the end of the load until no hints or repairs remained.
     pub level_after: Duration,
-    /// What clients saw, in the sloppy keyspace.
+    /// Client statistics for the sloppy keyspace.
     pub sloppy: Summary,
-    /// The same in the strict one.
+    /// Client statistics for the strict keyspace.
     pub strict: Summary,
 }
 
 impl fmt::Display for Ended {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "level after {:.1} s", self.level_after.as_secs_f64())?;
+        writeln!(f, "converged after {:.1} s", self.level_after.as_secs_f64())?;
         writeln!(f, "sloppy:\n{}", self.sloppy)?;
         write!(f, "strict:\n{}", self.strict)
     }
 }
 
 impl Scenario {
-    /// So many nodes, and load on them.
+    /// Starts a cluster of the given size and the default load.
     pub fn start(nodes: usize) -> Self {
         Self::start_with(nodes, |options| options)
     }
 
-    /// The same, with load of another kind.
+    /// Like [`Self::start`], but lets `change` adjust the load options.
     pub fn start_with(nodes: usize, change: impl Fn(Options) -> Options) -> Self {
         Self::on(Cluster::start_with(nodes, prepare), change)
     }
 
-    /// On a cluster whose nodes were [`prepare`]d.
+    /// Starts the load on an existing cluster whose nodes were set up with
+    /// [`configure_fast_repair`].
     pub fn on(cluster: Cluster, change: impl Fn(Options) -> Options) -> Self {
         Self::with_quorum(cluster, QUORUM, change)
     }
 
-    /// The same, with other N, R and W.
+    /// Like [`Self::from_cluster`], but with the given N, R and W.
     pub fn with_quorum(
         cluster: Cluster,
         (n, r, w): (u32, u32, u32),
@@ -89,7 +92,8 @@ impl Scenario {
         ok(cluster.kvctl(&[&create, &quorum[..]].concat()));
         let seed = seed_of_run();
         let sloppy = Options { seed, deadline: DEADLINE, ..Options::default() };
-        // Another seed: values of one keyspace that show in the other are then noticed.
+        // Use a different seed, so that a value leaking from one keyspace into the other is
+        // detected.
         let strict =
             Options { seed: seed + 1, keyspace: "strict".into(), strict: true, ..sloppy.clone() };
         let start = |options| Load::start(&cluster.nodes, change(options));
@@ -99,30 +103,32 @@ impl Scenario {
         scenario
     }
 
-    /// A test puts this key in the sloppy keyspace, besides those of the load.
+    /// Registers a key that the test writes to the sloppy keyspace in addition to the load's keys.
     pub fn put_besides(&mut self, key: &str) {
         self.besides.push(key.to_owned());
     }
 
-    /// Waits until `more` operations have been begun in each keyspace from now on.
+    /// Waits until `more` additional operations have been invoked in each keyspace.
     pub fn pass(&self, more: usize) {
         let enough: Vec<usize> = self.loads.iter().map(|load| load.begun() + more).collect();
         let done = || self.loads.iter().zip(&enough).all(|(load, enough)| load.begun() >= *enough);
-        eventually("the load to go on", || done().then_some(()));
+        eventually("the load to make progress", || done().then_some(()));
     }
 
-    /// Like [`Self::pass`] at a higher request rate, for a phase in which nothing else happens.
+    /// Like [`Self::run_operations`] at a higher request rate, for a phase in which nothing else
+    /// happens.
     pub fn fill(&self, more: usize) {
         self.loads.iter().for_each(|load| load.hurry(true));
         self.pass(more);
         self.loads.iter().for_each(|load| load.hurry(false));
     }
 
-    /// With all nodes up and all links whole again: lets the load end, waits for the cluster to come
-    /// to rest, and judges it.
+    /// Stops the load, waits for the cluster to converge, and checks the histories. All nodes must
+    /// be running and all links restored.
     ///
     /// # Panics
-    /// If it does not, or if anything was lost or came back: with the seed, and the history kept.
+    /// If the cluster does not converge, or a value was lost or resurrected. The message includes
+    /// the seed and the path of the saved history.
     pub fn end(mut self) -> Ended {
         let names: Vec<String> = self.cluster.nodes.iter().map(|node| node.name.clone()).collect();
         for via in 0..names.len() {
@@ -144,7 +150,7 @@ impl Scenario {
         self.replicas_are_equal(&client);
         let dir = self.cluster.dir().to_owned();
         let histories = self.loads.drain(..).map(|load| load.stop_and_read_all(self.n));
-        let [sloppy, strict] = histories.collect::<Vec<_>>().try_into().expect("two loads");
+        let [sloppy, strict] = histories.collect::<Vec<_>>().try_into().expect("a scenario has two loads");
         for history in [&sloppy, &strict] {
             check::expect_sound(history, &dir);
         }
@@ -154,11 +160,11 @@ impl Scenario {
         ended
     }
 
-    /// Waits until no node keeps anything for another or has lost data, and all pairs have compared
-    /// twice, from beginning to end, with nothing to repair.
+    /// Waits until no node has hints or lost data, and every pair has completed two full
+    /// anti-entropy rounds with nothing to repair.
     fn comes_to_rest(&self, client: &Client) {
         wait_until_no_hints(&self.cluster);
-        eventually("every node to have its vote", || {
+        eventually("every node to count toward read quorums", || {
             let view = self.view(client)?;
             let votes = |node: &proto::v1::NodeView| {
                 let stats = node.stats.as_ref();
@@ -167,7 +173,7 @@ impl Scenario {
             view.nodes.iter().all(votes).then_some(())
         });
         let mut before = self.rounds(client, false);
-        eventually("two rounds of every pair with nothing to repair", || {
+        eventually("every pair to complete two rounds with nothing to repair", || {
             let now = self.rounds(client, true);
             if now.len() != before.len() || now.iter().any(|pair| pair.failed) {
                 before = now;
@@ -208,15 +214,16 @@ impl Scenario {
         pairs.collect()
     }
 
-    /// Every home's own copy of every key is the same, and nobody holds any other.
+    /// Waits until all primary replicas of each key are identical and no node stores any other
+    /// record.
     fn replicas_are_equal(&self, client: &Client) {
         let mut last = String::new();
-        eventually("as many records on all disks as replicas have", || {
+        eventually("the total record count to match the primary replicas", || {
             let held = self.held_by_homes(client);
             let view = self.view(client)?;
             let stats = view.nodes.iter().map(|node| Some(node.stats.as_ref()?.keys));
             let found = stats.sum::<Option<u64>>()?;
-            let now = format!("replicas have {held}, on all disks are {found}");
+            let now = format!("{held} records on primary replicas, {found} in total");
             if now != last {
                 eprintln!("{now}");
                 last = now;
@@ -225,40 +232,41 @@ impl Scenario {
         });
     }
 
-    /// How many copies the homes of all keys hold, those of one key alike.
+    /// Returns the total number of copies on the primary replicas of all keys, once each key's
+    /// copies agree.
     fn held_by_homes(&self, client: &Client) -> u64 {
         let mut held = 0;
         for load in &self.loads {
             let keys = load.keys().map(|key| self.copies(client, load.keyspace(), &key));
             let of_load: u64 = keys.sum();
-            assert!(of_load > 0, "no replica holds anything of {}", load.keyspace());
+            assert!(of_load > 0, "no replica has any data for keyspace {}", load.keyspace());
             held += of_load;
         }
         held + self.besides.iter().map(|key| self.copies(client, "default", key)).sum::<u64>()
     }
 
-    /// How many of a key's homes hold a copy of it, once all say the same.
+    /// Waits until a key's primary replicas agree, and returns how many of them store a copy.
     fn copies(&self, client: &Client, keyspace: &str, key: &str) -> u64 {
         let bytes: bytes::Bytes = key.as_bytes().to_vec().into();
         let ask = LocateRequest { keyspace: keyspace.to_owned(), key: bytes.clone() };
         let located = self.cluster.block_on(async { client.admin().locate(ask).await });
-        let located = located.expect("where the key is").into_inner();
+        let located = located.expect("failed to locate the key").into_inner();
         let homes = located.preference.iter().filter(|node| !node.fallback);
         let homes: Vec<String> = homes.map(|home| home.node.clone()).collect();
-        assert_eq!(homes.len(), self.n as usize, "{keyspace}/{key} is to be on N nodes");
+        assert_eq!(homes.len(), self.n as usize, "{keyspace}/{key} must have N replicas");
         let copy = |node: &String| {
             let (node, keyspace) = (node.clone(), keyspace.to_owned());
             let ask = ReadCopyRequest { node, keyspace, key: bytes.clone() };
             let copy = self.cluster.block_on(async { client.admin().read_copy(ask).await });
-            copy.expect("a copy").into_inner()
+            copy.expect("failed to read the copy").into_inner()
         };
         let mut clocks = Vec::new();
-        // A tombstone that all have held long enough goes from one node after the other.
-        eventually(&format!("{keyspace}/{key} to be the same on {homes:?}"), || {
+        // Replicas collect an old tombstone one after another, so they may differ briefly.
+        eventually(&format!("{keyspace}/{key} to be identical on {homes:?}"), || {
             let copies: Vec<_> = homes.iter().map(copy).collect();
             let now: Vec<String> = copies.iter().map(|copy| copy.clock.clone()).collect();
             if !clocks.is_empty() && now != clocks {
-                eprintln!("{keyspace}/{key} differs, though all pairs match: {now:?}");
+                eprintln!("{keyspace}/{key} differs although anti-entropy found no difference: {now:?}");
             }
             clocks = now;
             let alike = copies.iter().all(|copy| copy.digest == copies[0].digest);
@@ -267,23 +275,23 @@ impl Scenario {
     }
 }
 
-/// What is counted of a pair's rounds.
+/// Anti-entropy counters for one pair of nodes.
 struct Pair {
     rounds: u64,
     repaired: u64,
     failed: bool,
 }
 
-/// Has a node compare often, and take tombstones away soon.
+/// Configures a node for frequent anti-entropy rounds and early tombstone collection.
 pub fn prepare(node: &mut Node) {
     node.env.extend(SETTINGS.map(|(name, value)| (name, value.to_owned())));
 }
 
-/// Waits until no node keeps anything for another: only then a read of all replicas of a sloppy keyspace has
-/// everything.
+/// Waits until no node has pending hints. Until then, even a read of all replicas in a sloppy
+/// keyspace can miss writes.
 pub fn wait_until_no_hints(cluster: &Cluster) {
     let client = cluster.client(0);
-    eventually("every hint to be handed over", || {
+    eventually("all hints to be delivered", || {
         let ask = HintsRequest::default();
         let hints = cluster.block_on(async { client.admin().hints(ask).await }).ok()?;
         let nodes = hints.into_inner().nodes;

@@ -11,34 +11,34 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// What one attacker does on one connection, again and again.
+/// A kind of abusive traffic, which an attacker repeats on one connection after another.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Attack {
-    /// Bytes that mean nothing.
+    /// Sends random bytes.
     Noise,
-    /// A preface, then frames of chance.
+    /// Sends an HTTP/2 preface followed by random frames.
     Frames,
-    /// A recorded request with some bytes changed.
+    /// Replays a recorded request with some bytes changed.
     Mutated,
-    /// A recorded request that ends in the middle of something.
+    /// Replays a recorded request that is cut off at a random offset.
     Truncated,
-    /// Frames and messages that say they are as long as can be said.
+    /// Sends frames and messages that declare the maximum possible length.
     Giant,
-    /// Streams that are opened and reset as fast as it goes.
+    /// Opens and resets streams as fast as possible.
     Resets,
-    /// Asks for much and reads nothing.
+    /// Requests large values and never reads the responses.
     SlowReader,
-    /// Says one byte now and then.
+    /// Sends one byte per second.
     SlowLoris,
-    /// Asks for much over HTTP/1.1 and reads nothing.
+    /// Requests large values over HTTP/1.1 and never reads the responses.
     HttpSlowReader,
-    /// Puts a value over HTTP/1.1, one byte now and then.
+    /// Uploads a value over HTTP/1.1 at one byte per second.
     HttpSlowWriter,
-    /// Greets as nodes do, and says nothing that nodes say.
+    /// Sends the peer protocol's preamble followed by garbage.
     Link,
 }
 
-/// All of them.
+/// Every kind of attack.
 pub const ATTACKS: [Attack; 11] = [
     Attack::Noise,
     Attack::Frames,
@@ -53,7 +53,7 @@ pub const ATTACKS: [Attack; 11] = [
     Attack::Link,
 ];
 
-/// Large values there are to ask for.
+/// The number of large values that slow readers can request.
 const LARGE: usize = 8;
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -62,13 +62,13 @@ const RST_STREAM: u8 = 3;
 const SETTINGS: u8 = 4;
 const WINDOW_UPDATE: u8 = 8;
 
-/// After this an attacker lets go of a connection that nobody closes.
+/// How long an attacker holds a connection that the node does not close.
 const HOLD_MAX: Duration = Duration::from_secs(2);
 
-/// One that wants to be slow holds on for so long.
+/// How long a slow reader holds its connection.
 const SLOW_HOLD_MAX: Duration = Duration::from_secs(12);
 
-/// One HTTP/2 frame.
+/// Encodes one HTTP/2 frame.
 pub fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let mut frame = (payload.len() as u32).to_be_bytes()[1..].to_vec();
     frame.extend([kind, flags]);
@@ -77,14 +77,14 @@ pub fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// What one connection said so far.
+/// The bytes that a client has sent on one connection.
 type Recording = Arc<Mutex<Vec<u8>>>;
 
-/// What clients say to the first node of a cluster in the clear, a recording a connection: small
-/// things, to tamper with; and what asks for large ones, for slow readers.
+/// Records plaintext client traffic to the cluster's first node, with one recording per connection.
+/// Returns small requests for tampering, and requests for large values for slow readers.
 ///
 /// # Panics
-/// If they cannot say it.
+/// If a request fails.
 pub fn talks(cluster: &Cluster) -> (Vec<Vec<u8>>, Vec<Vec<u8>>) {
     let large = vec![7; 1024 * 1024];
     for number in 0..LARGE {
@@ -93,16 +93,16 @@ pub fn talks(cluster: &Cluster) -> (Vec<Vec<u8>>, Vec<Vec<u8>>) {
     let address = &cluster.nodes[0].address;
     let small = record(address, |proxy| talk(cluster, proxy, 64, 0));
     let large = record(address, |proxy| talk(cluster, proxy, 0, 16));
-    assert!(small.iter().any(|said| said.len() > 1000), "something was recorded");
+    assert!(small.iter().any(|said| said.len() > 1000), "no requests were recorded");
     (small, large)
 }
 
-/// A client's requests: so many puts and gets of small values, and gets of large ones.
+/// Sends `small` puts and gets of small values, and `large` gets of large values.
 fn talk(cluster: &Cluster, address: &str, small: usize, large: usize) {
     let address = [address.to_owned()];
     let client = cluster
         .block_on(Client::connect(&address, Duration::from_secs(10)))
-        .expect("the cluster serves");
+        .expect("failed to connect through the proxy");
     cluster.block_on(async {
         let mut kv = client.kv();
         let get = |key: String| GetRequest { key: key.into_bytes().into(), ..Default::default() };
@@ -111,25 +111,25 @@ fn talk(cluster: &Cluster, address: &str, small: usize, large: usize) {
             let value = vec![1; 100].into();
             kv.put(PutRequest { key, value, ..Default::default() })
                 .await
-                .expect("the cluster serves");
-            kv.get(get(format!("r{number}"))).await.expect("the cluster serves");
+                .expect("put failed");
+            kv.get(get(format!("r{number}"))).await.expect("get failed");
         }
         for number in 0..large {
-            kv.get(get(format!("large{}", number % LARGE))).await.expect("the cluster serves");
+            kv.get(get(format!("large{}", number % LARGE))).await.expect("get failed");
         }
         let ask = proto::v1::GetClusterRequest::default();
-        client.admin().get_cluster(ask).await.expect("the cluster serves");
+        client.admin().get_cluster(ask).await.expect("failed to get the cluster view");
     });
 }
 
-/// What clients say to `address` while `talk` runs against the address it is given: recorded by a
-/// proxy, a recording a connection.
+/// Runs `talk` against a proxy for `address`, and returns the bytes that clients sent on each
+/// connection.
 ///
 /// # Panics
-/// If loopback does not work.
+/// If the proxy cannot listen on the loopback interface.
 fn record(address: &str, talk: impl FnOnce(&str)) -> Vec<Vec<u8>> {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let proxy = listener.local_addr().expect("it is bound").to_string();
+    let listener = TcpListener::bind("127.0.0.1:0").expect("failed to bind the proxy");
+    let proxy = listener.local_addr().expect("the listener is bound").to_string();
     let recorded: Arc<Mutex<Vec<Recording>>> = Arc::default();
     let (to, all) = (address.to_owned(), Arc::clone(&recorded));
     std::thread::spawn(move || {
@@ -137,35 +137,35 @@ fn record(address: &str, talk: impl FnOnce(&str)) -> Vec<Vec<u8>> {
             let Ok(client) = client else { return };
             let Ok(server) = TcpStream::connect(&to) else { return };
             let said = Arc::new(Mutex::new(Vec::new()));
-            all.lock().expect("no panic before").push(Arc::clone(&said));
+            all.lock().expect("mutex poisoned").push(Arc::clone(&said));
             let (from_client, to_server) = (clone(&client), clone(&server));
             std::thread::spawn(move || pass(from_client, to_server, Some(&said)));
             std::thread::spawn(move || pass(server, client, None));
         }
     });
     talk(&proxy);
-    let recorded = recorded.lock().expect("no panic before");
-    recorded.iter().map(|said| said.lock().expect("no panic before").clone()).collect()
+    let recorded = recorded.lock().expect("mutex poisoned");
+    recorded.iter().map(|said| said.lock().expect("mutex poisoned").clone()).collect()
 }
 
 fn clone(stream: &TcpStream) -> TcpStream {
-    stream.try_clone().expect("a file descriptor")
+    stream.try_clone().expect("failed to duplicate the socket")
 }
 
 fn pass(mut from: TcpStream, mut to: TcpStream, keep: Option<&Mutex<Vec<u8>>>) {
     let mut bytes = [0; 16 * 1024];
     while let Ok(read @ 1..) = from.read(&mut bytes) {
         if let Some(keep) = keep {
-            keep.lock().expect("no panic before").extend(&bytes[..read]);
+            keep.lock().expect("mutex poisoned").extend(&bytes[..read]);
         }
         if to.write_all(&bytes[..read]).is_err() {
             break;
         }
     }
-    let _ = to.shutdown(Shutdown::Both); // it may be gone
+    let _ = to.shutdown(Shutdown::Both); // the connection may already be closed
 }
 
-/// Attackers at work. Dropped, they end.
+/// A set of running attacker threads, which stop when it is dropped.
 pub struct Siege {
     stop: Arc<AtomicBool>,
     connections: Arc<AtomicU64>,
@@ -173,8 +173,8 @@ pub struct Siege {
 }
 
 impl Siege {
-    /// One attacker for each of `attacks`, on all these addresses in turn, with these recordings to
-    /// tamper with, and these of `large` answers to ask for.
+    /// Starts one attacker for each of `attacks`, which connects to random `addresses`. `recorded`
+    /// holds the requests to tamper with, and `large` the requests for large values.
     pub fn begin(
         attacks: &[Attack],
         addresses: Vec<String>,
@@ -198,7 +198,7 @@ impl Siege {
             std::thread::spawn(move || {
                 while !stop.load(Ordering::Relaxed) {
                     let address = &addresses[rng.below(addresses.len())];
-                    // What the node thinks of it is the node's business.
+                    // Errors are expected, because the node may close the connection at any time.
                     let _ = once(attack, address, &recorded, &mut rng, &stop);
                     connections.fetch_add(1, Ordering::Relaxed);
                 }
@@ -208,7 +208,7 @@ impl Siege {
         Self { stop, connections, attackers }
     }
 
-    /// Connections made so far.
+    /// Returns the number of connections made so far.
     pub fn connections(&self) -> u64 {
         self.connections.load(Ordering::Relaxed)
     }
@@ -218,7 +218,7 @@ impl Drop for Siege {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
         for attacker in self.attackers.drain(..) {
-            let _ = attacker.join(); // one that panicked has said so
+            let _ = attacker.join(); // a panic has already been printed
         }
     }
 }
@@ -266,9 +266,9 @@ fn once(
             stream.write_all(PREFACE)?;
             stream.write_all(&frame(SETTINGS, 0, 0, &[]))?;
             match rng.below(2) {
-                // A frame of 16 MiB, of which there is little.
+                // Declare a 16 MiB frame but send only a little of it.
                 0 => stream.write_all(&[255, 255, 255, rng.below(10) as u8, 0, 0, 0, 0, 1])?,
-                // A message of 4 GiB in the stream of a recorded request.
+                // Declare a 4 GiB message on the stream of a recorded request.
                 _ => {
                     let (headers, stream_id) = headers_of(recorded, rng);
                     stream.write_all(&frame(HEADERS, 4, stream_id, &headers))?;
@@ -309,7 +309,7 @@ fn once(
         }
         Attack::Link => {
             stream.write_all(b"\0kvd link 1\n")?;
-            // A message of up to 256 MiB, of which there is little.
+            // Declare a message of up to 256 MiB but send only a little of it.
             stream.write_all(&[1, rng.below(16) as u8, 0, 0, rng.below(64) as u8])?;
             stream.write_all(&noise(rng, 4096))?;
         }
@@ -327,22 +327,22 @@ fn once(
     Ok(())
 }
 
-/// Asks for all that was asked for in these recordings, and says that it may come.
+/// Replays all requests in the recordings, with the flow control window opened wide.
 ///
 /// # Errors
-/// The node did not wait for the end of it.
+/// If the node closes the connection before all requests are sent.
 pub fn ask_for_all(stream: &mut TcpStream, recorded: &[Vec<u8>]) -> io::Result<()> {
     stream.write_all(PREFACE)?;
     stream.write_all(&frame(SETTINGS, 0, 0, &[]))?;
     stream.write_all(&frame(WINDOW_UPDATE, 0, 0, &0x3fff_0000_u32.to_be_bytes()))?;
     for said in recorded {
-        // All that was asked there, of this connection's first streams.
+        // Replay the recorded requests as the first streams of this connection.
         stream.write_all(said.strip_prefix(PREFACE).unwrap_or(said))?;
     }
     Ok(())
 }
 
-/// Says a byte a second.
+/// Sends one byte per second.
 fn dribble(stream: &mut TcpStream, bytes: &[u8], stop: &AtomicBool) -> io::Result<()> {
     for byte in bytes {
         if stop.load(Ordering::Relaxed) {
@@ -354,7 +354,7 @@ fn dribble(stream: &mut TcpStream, bytes: &[u8], stop: &AtomicBool) -> io::Resul
     Ok(())
 }
 
-/// Stays connected, and reads nothing.
+/// Keeps the connection open without reading from it.
 fn hold(_: &TcpStream, at_most: Duration, stop: &AtomicBool) {
     let until = Instant::now() + at_most;
     while Instant::now() < until && !stop.load(Ordering::Relaxed) {
@@ -370,7 +370,7 @@ fn pick(recorded: &[Vec<u8>], rng: &mut Rng) -> Vec<u8> {
     recorded[rng.below(recorded.len())].clone()
 }
 
-/// The header block of some recorded request, and its stream.
+/// Returns the header block and stream ID of a random recorded request.
 fn headers_of(recorded: &[Vec<u8>], rng: &mut Rng) -> (Vec<u8>, u32) {
     let said = pick(recorded, rng);
     let mut rest = said.strip_prefix(PREFACE).unwrap_or(&said);

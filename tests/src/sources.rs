@@ -1,4 +1,4 @@
-//! The files of the workspace, as the tests read them that hold the tree to its rules.
+//! Reads the workspace's files, for the tests that enforce repository conventions.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -6,39 +6,39 @@ use std::path::{Path, PathBuf};
 /// The crates of the workspace.
 pub const MEMBERS: [&str; 5] = ["kvctl", "kvd", "kvtop", "proto", "tests"];
 
-/// The workspace.
+/// Returns the workspace root.
 pub fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-/// A file's text.
+/// Reads a file relative to the workspace root.
 ///
 /// # Panics
-/// When it cannot be read, like all here: a test fails then.
+/// If the file cannot be read. All functions in this module fail the test in that case.
 pub fn read(path: &str) -> String {
     fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
 }
 
-/// Every Rust file of the workspace, with its text.
+/// Returns the path and contents of every Rust file in the workspace.
 pub fn sources() -> Vec<(String, String)> {
     MEMBERS.into_iter().flat_map(sources_under).collect()
 }
 
-/// Those of one folder.
+/// Returns the path and contents of every Rust file under `folder`.
 pub fn sources_under(folder: &str) -> Vec<(String, String)> {
     let paths = files(folder, "rs").into_iter();
     paths.map(|path| (path.clone(), read(&path))).collect()
 }
 
-/// Paths, from the root on, of the files below `folder` whose name ends in `.ending`. Nothing
-/// hidden, nothing built.
+/// Returns the paths, relative to the workspace root, of the files under `folder` with the
+/// extension `ending`. Skips hidden files and build output.
 pub fn files(folder: &str, ending: &str) -> Vec<String> {
     let mut found = Vec::new();
     let mut folders = vec![folder.to_owned()];
     while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(root().join(&folder)).expect("folders can be read") {
-            let entry = entry.expect("folders can be read");
-            let name = entry.file_name().into_string().expect("names are UTF-8");
+        for entry in fs::read_dir(root().join(&folder)).expect("failed to read the directory") {
+            let entry = entry.expect("failed to read a directory entry");
+            let name = entry.file_name().into_string().expect("file names are UTF-8");
             let path = match folder.as_str() {
                 "" => name.clone(),
                 folder => format!("{folder}/{name}"),
@@ -46,7 +46,7 @@ pub fn files(folder: &str, ending: &str) -> Vec<String> {
             if name.starts_with('.') || name == "target" {
                 continue;
             }
-            if entry.file_type().expect("files have a type").is_dir() {
+            if entry.file_type().expect("failed to read the file type").is_dir() {
                 folders.push(path);
             } else if Path::new(&name).extension().is_some_and(|e| e == ending) {
                 found.push(path);
@@ -57,8 +57,8 @@ pub fn files(folder: &str, ending: &str) -> Vec<String> {
     found
 }
 
-/// Numbered lines without comments and without items under `#[cfg(test)]`, which rustfmt ends
-/// with a line that begins with `}` or with a `;`.
+/// Returns the numbered lines of a source file, without comments and `#[cfg(test)]` items. Relies
+/// on rustfmt ending such an item with an unindented `}` or `;` line.
 pub fn code(text: &str) -> Vec<(usize, &str)> {
     let mut lines = text.lines().enumerate();
     let mut kept = Vec::new();

@@ -1,5 +1,5 @@
-//! Changing a cluster as an operator does: plans made, applied and waited for, and what clients see
-//! of it.
+//! Helpers that plan, apply and wait for cluster changes as an operator would, and check what
+//! clients observe.
 
 use crate::eventually;
 use crate::load::Options;
@@ -17,63 +17,64 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::process::Output;
 use std::time::{Duration, Instant};
 
-/// An operation of a few nodes and keys has to be done within so long.
+/// The time limit for an operation on a small test cluster.
 const DONE_WITHIN: Duration = Duration::from_secs(150);
 
-/// Bytes a second that a node fetches, so that some hundred small values take seconds.
+/// A per-node transfer rate, in bytes per second, at which a few hundred small values take several
+/// seconds.
 pub const SLOWLY: u64 = 32 * 1024;
 
-/// A node more, at a member's address.
+/// Returns a change that adds a node.
 pub fn add(node: &Node, zone: &str, weight: u32) -> Change {
     wire(change::Change::Add(new_member(node, zone, weight)))
 }
 
-/// A node less.
+/// Returns a change that removes a node.
 pub fn remove(node: &str, dead: bool) -> Change {
     wire(change::Change::Remove(RemoveNode { node: node.into(), dead }))
 }
 
-/// A node in the place of another.
+/// Returns a change that replaces one node with another.
 pub fn replace(node: &str, with: &Node, dead: bool) -> Change {
     let with = Some(new_member(with, "", 0));
     wire(change::Change::Replace(ReplaceNode { node: node.into(), with, dead }))
 }
 
-/// A node of another weight.
+/// Returns a change that sets a node's weight.
 pub fn reweight(node: &str, weight: u32) -> Change {
     let set = SetNode { node: node.into(), weight: Some(weight), ..SetNode::default() };
     wire(change::Change::Set(set))
 }
 
-/// A node of another zone and weight.
+/// Returns a change that sets a node's zone and weight.
 pub fn place(node: &str, zone: &str, weight: u32) -> Change {
     let (zone, weight) = (Some(zone.into()), Some(weight));
     wire(change::Change::Set(SetNode { node: node.into(), zone, weight, ..SetNode::default() }))
 }
 
-/// So many zones that the copies of a partition have to touch.
+/// Returns a change that sets the number of zones that each partition's replicas must span.
 pub fn spread(zones: u32) -> Change {
     wire(change::Change::Spread(zones))
 }
 
-/// A node in another zone.
+/// Returns a change that moves a node to another zone.
 pub fn rezone(node: &str, zone: &str) -> Change {
     let set = SetNode { node: node.into(), zone: Some(zone.into()), ..SetNode::default() };
     wire(change::Change::Set(set))
 }
 
-/// A keyspace less.
+/// Returns a change that drops a keyspace.
 pub fn drop_keyspace(name: &str) -> Change {
     wire(change::Change::DropKeyspace(name.into()))
 }
 
-/// A keyspace of other quorums.
+/// Returns a change that sets a keyspace's N, R and W.
 pub fn tune(keyspace: &str, n: u32, r: u32, w: u32) -> Change {
     let (n, r, w) = (Some(n), Some(r), Some(w));
     wire(change::Change::SetKeyspace(SetKeyspace { name: keyspace.into(), n, r, w, mode: None }))
 }
 
-/// What changes an operation back.
+/// Returns a change that cancels an operation.
 pub fn cancel(op: &Op) -> Change {
     wire(change::Change::Cancel(op.id.clone()))
 }
@@ -87,12 +88,12 @@ fn new_member(node: &Node, zone: &str, weight: u32) -> NewMember {
     NewMember { name, address, zone: zone.into(), weight }
 }
 
-/// A plan of these changes, made by the node that `client` speaks to.
+/// Requests a plan for these changes from the node that `client` is connected to.
 pub fn plan(cluster: &Cluster, client: &Client, changes: Vec<Change>) -> Plan {
-    try_plan(cluster, client, changes).expect("a plan")
+    try_plan(cluster, client, changes).expect("failed to create the plan")
 }
 
-/// The same, or why not.
+/// Like [`plan`], but returns the error instead of panicking.
 pub fn try_plan(
     cluster: &Cluster,
     client: &Client,
@@ -112,7 +113,7 @@ pub fn try_apply(
     try_apply_as("", cluster, client, plan, force)
 }
 
-/// The same, the operation named by who asks.
+/// Applies a plan under an operation ID chosen by the caller.
 pub fn try_apply_as(
     op_id: &str,
     cluster: &Cluster,
@@ -133,33 +134,33 @@ pub fn try_apply_as(
 /// Makes a plan of these changes and applies it.
 pub fn change(cluster: &Cluster, client: &Client, changes: Vec<Change>) -> Op {
     let plan = plan(cluster, client, changes);
-    try_apply(cluster, client, &plan, &[]).expect("an operation")
+    try_apply(cluster, client, &plan, &[]).expect("failed to apply the plan")
 }
 
-/// How an operation is going.
+/// Returns the current status of an operation.
 pub fn op(cluster: &Cluster, client: &Client, id: &str) -> Option<Op> {
     let ask = OpsRequest { op: id.into(), ..OpsRequest::default() };
     let reply = cluster.block_on(async { client.admin().ops(ask).await }).ok()?;
     reply.into_inner().ops.into_iter().next()
 }
 
-/// Has moves pause or go on.
+/// Pauses or resumes transfers.
 pub fn steer(cluster: &Cluster, client: &Client, action: OpsAction) {
     let ask = OpsRequest { action: action.into(), ..OpsRequest::default() };
-    cluster.block_on(async { client.admin().ops(ask).await }).expect("moves to be steered");
+    cluster.block_on(async { client.admin().ops(ask).await }).expect("failed to pause or resume transfers");
 }
 
-/// Has every node fetch so many bytes a second at most; 0: as many as go.
+/// Limits each node's transfer rate, in bytes per second. 0 removes the limit.
 pub fn throttle(cluster: &Cluster, client: &Client, bytes_per_second: u64) {
     let (action, bytes_per_second) = (OpsAction::Throttle.into(), Some(bytes_per_second));
     let ask = OpsRequest { action, bytes_per_second, ..OpsRequest::default() };
-    cluster.block_on(async { client.admin().ops(ask).await }).expect("moves to be throttled");
+    cluster.block_on(async { client.admin().ops(ask).await }).expect("failed to throttle transfers");
 }
 
-/// Waits until it is done and nothing of what was before counts any more.
+/// Waits until an operation has finished and the previous layout is no longer active.
 ///
 /// # Panics
-/// If it is not in time: with what it waits for.
+/// On timeout, with the last status of the operation.
 pub fn wait_until_done(cluster: &Cluster, client: &Client, id: &str) -> Op {
     let until = Instant::now() + DONE_WITHIN;
     loop {
@@ -168,32 +169,33 @@ pub fn wait_until_done(cluster: &Cluster, client: &Client, id: &str) -> Op {
             && matches!(op.state(), OpState::Done | OpState::Cancelled)
             && op.ended_at_ms > 0
         {
-            return last.expect("it was just looked at");
+            return last.expect("checked above");
         }
-        assert!(Instant::now() < until, "not done in time: {last:#?}");
-        std::thread::sleep(Duration::from_millis(100)); // between two looks
+        assert!(Instant::now() < until, "timed out waiting for the operation: {last:#?}");
+        std::thread::sleep(Duration::from_millis(100)); // poll interval
     }
 }
 
-/// Waits until so many copies of an operation are there, of a hundred.
+/// Waits until the given percentage of an operation's copies has been transferred.
 pub fn wait_until_percent(cluster: &Cluster, client: &Client, id: &str, percent: u64) {
-    eventually(&format!("{percent} % of {id}"), || {
+    eventually(&format!("{id} to reach {percent}%"), || {
         let op = op(cluster, client, id)?;
         let there = op.copies_done * 100 >= op.copies_total * percent;
         (there || op.ended_at_ms > 0).then_some(())
     });
 }
 
-/// The newest layout that a node knows.
+/// Returns the newest layout that a node knows.
 pub fn layout(cluster: &Cluster, client: &Client) -> Option<LayoutView> {
     let reply = cluster.block_on(async { client.admin().get_layout(GetLayoutRequest {}).await });
     reply.ok().map(|layout| layout.into_inner())
 }
 
-/// Waits until every node knows the same layout, nothing is under way for any, and it is so.
+/// Waits until all nodes agree on a layout that satisfies `predicate` and no operation is in
+/// progress.
 ///
 /// # Panics
-/// If it is not in time.
+/// On timeout.
 pub fn wait_until_settled(
     cluster: &Cluster,
     what: &str,
@@ -204,12 +206,12 @@ pub fn wait_until_settled(
         if let Some(layout) = settled(cluster).filter(&is_so) {
             return layout;
         }
-        assert!(Instant::now() < until, "not one settled layout everywhere in time, with {what}");
-        std::thread::sleep(Duration::from_millis(100)); // between two looks
+        assert!(Instant::now() < until, "timed out waiting for all nodes to settle on a layout with {what}");
+        std::thread::sleep(Duration::from_millis(100)); // poll interval
     }
 }
 
-/// The layout that every node knows, if that is one and nothing is under way for any.
+/// Returns the layout if all nodes agree on it and no operation is in progress.
 fn settled(cluster: &Cluster) -> Option<LayoutView> {
     let mut one: Option<LayoutView> = None;
     for at in 0..cluster.nodes.len() {
@@ -227,7 +229,7 @@ fn settled(cluster: &Cluster) -> Option<LayoutView> {
 }
 
 impl Cluster {
-    /// A blank node more, started and prepared, that is no member yet. Returns its position.
+    /// Starts an additional node that is not yet a member, and returns its index.
     pub fn more(&mut self) -> usize {
         let number = self.nodes.iter().filter_map(|node| node.name[1..].parse::<u32>().ok());
         let number = number.max().unwrap_or(0) + 1;
@@ -238,27 +240,28 @@ impl Cluster {
         self.nodes.len() - 1
     }
 
-    /// Takes a node that has left out of the list, once its process has ended.
+    /// Removes a node from the list after it has left the cluster and exited.
     pub fn forget(&mut self, name: &str) -> Node {
-        let at = self.nodes.iter().position(|node| node.name == name).expect("it is a node");
+        let at = self.nodes.iter().position(|node| node.name == name).expect("no node has this name");
         self.nodes.remove(at)
     }
 }
 
-// === what is seen of it ===
+// === observations ===
 
-/// No request failed that a second try did not mend.
+/// Asserts that every get and put succeeded, possibly after a retry.
 pub fn all_answered(ended: &Ended) {
     for summary in [&ended.sloppy, &ended.strict] {
         for kind in ["get", "put"] {
             let counts = summary.of_kind(kind);
-            assert!(counts.ok > 20, "too few to say anything\n{summary}");
+            assert!(counts.ok > 20, "too few successful operations\n{summary}");
             assert_eq!(counts.failed + counts.indeterminate, 0, "{kind}s failed\n{summary}");
         }
     }
 }
 
-/// Values and keys enough, and a rate so low, that moving them takes some seconds.
+/// Starts a scenario with enough data, and a low enough transfer rate, that rebalancing takes
+/// several seconds.
 pub fn slow(nodes: usize, quorum: (u32, u32, u32)) -> Scenario {
     let cluster = Cluster::start_with(nodes, prepare);
     let scenario = Scenario::with_quorum(cluster, quorum, |options| Options {
@@ -273,12 +276,12 @@ pub fn slow(nodes: usize, quorum: (u32, u32, u32)) -> Scenario {
     scenario
 }
 
-/// What its nodes are called.
+/// Returns the names of the cluster's nodes.
 pub fn names(cluster: &Cluster) -> Vec<String> {
     cluster.nodes.iter().map(|node| node.name.clone()).collect()
 }
 
-/// Waits until every node sees every other up.
+/// Waits until every node reports all nodes as up.
 pub fn wait_until_all_up(cluster: &Cluster) {
     let names = names(cluster);
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
@@ -312,32 +315,32 @@ pub fn wait_until_healed(cluster: &Cluster) {
     });
 }
 
-/// What a node weighs; 0: it is no member.
+/// Returns a node's weight, or 0 if it is not a member.
 pub fn weight(layout: &LayoutView, node: &str) -> u32 {
     layout.members.iter().find(|member| member.name == node).map_or(0, |member| member.weight)
 }
 
-/// Whether a node is a member.
+/// Returns whether a node is a member of the layout.
 pub fn has_member(layout: &LayoutView, node: &str) -> bool {
     layout.members.iter().any(|member| member.name == node)
 }
 
-/// Names of the replicas of every partition of the table of `n` copies.
+/// Returns the replica names of every partition in the table for replication factor `n`.
 pub fn rows(layout: &LayoutView, n: u32) -> Vec<Vec<&str>> {
-    let table = layout.tables.iter().find(|table| table.n == n).expect("a table for this N");
+    let table = layout.tables.iter().find(|table| table.n == n).expect("the layout has no table for this N");
     let name = |slot: &u32| layout.members[*slot as usize].name.as_str();
     table.slots.chunks(n as usize).map(|row| row.iter().map(name).collect()).collect()
 }
 
-/// In how many zones the copies of a partition are: fewest of all.
+/// Returns the smallest number of zones that any partition's replicas span.
 pub fn fewest_zones(layout: &LayoutView, n: u32) -> usize {
     let zones: BTreeMap<&str, &str> =
         layout.members.iter().map(|it| (it.name.as_str(), it.zone.as_str())).collect();
     let touched = |row: Vec<&str>| row.iter().map(|name| zones[name]).collect::<BTreeSet<_>>();
-    rows(layout, n).into_iter().map(|row| touched(row).len()).min().expect("a row")
+    rows(layout, n).into_iter().map(|row| touched(row).len()).min().expect("the table is not empty")
 }
 
-/// Puts a value, with this W or the keyspace's.
+/// Puts a value. If `w` is `None`, the keyspace's W applies.
 pub fn put(
     cluster: &Cluster,
     client: &Client,
@@ -350,7 +353,7 @@ pub fn put(
     cluster.block_on(async { client.kv().put(ask).await }).map(|_| ())
 }
 
-/// The values of a key, with this R or the keyspace's.
+/// Returns the values of a key. If `r` is `None`, the keyspace's R applies.
 pub fn get(
     cluster: &Cluster,
     client: &Client,
@@ -368,45 +371,46 @@ pub fn get(
     Ok(reply.siblings.into_iter().map(|it| it.value.to_vec()).collect())
 }
 
-/// One of many keys.
+/// Returns the name of the `i`th test key.
 pub fn key(i: usize) -> String {
     format!("key-{i}")
 }
 
-/// Puts `count` keys, one after the other: of each the value ends with its number.
+/// Writes `count` keys sequentially. Each value ends with its key's number.
 pub fn put_all(cluster: &Cluster, client: &Client, keyspace: &str, count: usize, value: &str) {
     for i in 0..count {
         let value = format!("{value}-{i}").into_bytes();
-        put(cluster, client, keyspace, (&key(i), value), None).expect("a put that succeeds");
+        put(cluster, client, keyspace, (&key(i), value), None).expect("put failed");
     }
 }
 
-/// Every key of [`put_all`] is there once, at this R, through every node.
+/// Asserts that every key written by [`put_all`] has exactly its one value at this R, rotating
+/// through the nodes.
 pub fn all_there(cluster: &Cluster, keyspace: &str, count: usize, value: &str, r: u32) {
     for i in 0..count {
         let client = cluster.client(i % cluster.nodes.len());
-        let found = get(cluster, &client, keyspace, &key(i), Some(r)).expect("a get that succeeds");
+        let found = get(cluster, &client, keyspace, &key(i), Some(r)).expect("get failed");
         assert_eq!(found, [format!("{value}-{i}").into_bytes()], "{keyspace}/{}", key(i));
     }
 }
 
-/// What kind of error a node answered with.
+/// Returns the error code in a node's error response.
 pub fn code(status: &tonic::Status) -> ErrorCode {
     detail(status).map_or(ErrorCode::Unspecified, |detail| detail.code())
 }
 
-/// What a command printed with `-o json`.
+/// Parses the output of a command that was run with `-o json`.
 pub fn json(bytes: &[u8]) -> Value {
-    serde_json::from_slice(bytes).unwrap_or_else(|_| panic!("no JSON: {}", text(bytes)))
+    serde_json::from_slice(bytes).unwrap_or_else(|_| panic!("invalid JSON: {}", text(bytes)))
 }
 
-/// Ended with this exit code.
+/// Asserts that a command exited with this code.
 pub fn exits(output: &Output, code: i32) {
     let said = || format!("{}\n{}", text(&output.stdout), text(&output.stderr));
     assert_eq!(output.status.code(), Some(code), "{}", said());
 }
 
-/// Records that each member says it has, hints and all, by name.
+/// Returns the number of records, including hints, that each member reports, by node name.
 pub fn records(cluster: &Cluster, client: &Client) -> Option<BTreeMap<String, u64>> {
     let ask = GetClusterRequest::default();
     let view = cluster.block_on(async { client.admin().get_cluster(ask).await }).ok()?;

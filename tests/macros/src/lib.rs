@@ -64,7 +64,7 @@ fn attribute_call(token: &TokenTree) -> Option<String> {
         TokenTree::Group(arguments) => arguments.stream().into_iter().last(),
         last => Some(last),
     };
-    let Some(TokenTree::Literal(text)) = text else { panic!("#[{method}] requires a text") };
+    let Some(TokenTree::Literal(text)) = text else { panic!("#[{method}] requires a string argument") };
     Some(format!(".{method}({text})"))
 }
 

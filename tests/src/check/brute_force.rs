@@ -3,7 +3,8 @@
 use super::linearizability::{Found, State, Step, one_order};
 use crate::rng::Rng;
 
-/// Tries all orders of all steps, of which those without an answer may be left out.
+/// Searches all permutations of the steps for a valid order. Steps without a response may be
+/// omitted.
 fn by_force(steps: &[Step], left: &[usize], state: State) -> bool {
     let is_over = |at: &usize| steps[*at].answered.is_none();
     left.iter().all(is_over)
@@ -51,7 +52,7 @@ fn it_finds_what_trying_all_orders_finds() {
         assert_eq!(one_order(&steps).is_ok(), there_is_one, "seed {seed}: {steps:#?}");
         if there_is_one { sound += 1 } else { wrong += 1 }
     }
-    assert!(sound > 1000 && wrong > 1000, "{sound} sound, {wrong} wrong");
+    assert!(sound > 1000 && wrong > 1000, "{sound} linearizable, {wrong} not linearizable");
 }
 
 #[test]
@@ -59,7 +60,8 @@ fn a_long_history_is_judged_soon_and_one_stale_read_in_it_is_found() {
     let mut rng = Rng::new(7);
     let (mut steps, mut state) = (Vec::new(), None);
     for at in 0..2000 {
-        // Each happens at its instant, and is asked for and answered some time around it.
+        // Each step takes effect at one instant, and is invoked shortly before and completed
+        // shortly after it.
         let (asked, answered) =
             ((at * 10_u64).saturating_sub(below(&mut rng, 60)), at * 10 + below(&mut rng, 60));
         let writes = rng.below(3) == 0;

@@ -1,15 +1,16 @@
-//! C1: no acknowledged write is lost, and none that was replaced comes back.
+//! C1: no acknowledged write is lost, and no superseded write is resurrected.
 //!
-//! Compares all writes with the final reads: every replica joined, after all else. Holds at every
-//! level of consistency. Time n log n.
+//! Compares all writes with the final reads, which merge all replicas after the load has stopped.
+//! The property holds at every consistency level. Runs in O(n log n) time.
 
 use super::graph::{Graph, versions};
 use super::{Violation, returned};
 use crate::history::{History, Op, Version};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Acknowledged values that the final reads neither return nor account for; values they return
-/// although an acknowledged write had covered them; keys that were written and have no final read.
+/// Finds three kinds of violation: acknowledged values that the final reads neither return nor
+/// account for, values that they return although an acknowledged write covered them, and written
+/// keys that have no final read.
 pub fn lost_writes(history: &History) -> Vec<Violation> {
     Graph::of_keys(history).iter().flat_map(of_key).collect()
 }
@@ -28,7 +29,8 @@ fn of_key(graph: &Graph<'_>) -> Vec<Violation> {
 fn lost(graph: &Graph<'_>, last: &Op) -> Vec<Violation> {
     let mut there: BTreeSet<&str> = BTreeSet::new();
     let shown = versions(last).iter().filter_map(|version| graph.put_of(&version.value));
-    // A delete leaves nothing to see: if it may have been stored, so may what it replaced be gone.
+    // A delete leaves nothing visible. If it may have been stored, the values that it covered may
+    // be absent.
     let deletes = graph.writes.iter().copied();
     let deletes = deletes.filter(|write| write.value().is_none() && write.may_have_been_stored());
     for write in shown.chain(deletes) {
@@ -162,7 +164,7 @@ mod tests {
 
     #[test]
     fn the_other_try_of_a_write_may_show_again() {
-        // a' is a under another dot: the context that covered a had not seen it.
+        // `a'` is `a` under a different dot, which the context that covered `a` did not include.
         let twin = "
             0-10 s1 put a
             20-30 s2 delete over a

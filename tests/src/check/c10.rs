@@ -1,14 +1,14 @@
-//! C10: the newest wins. For keyspaces made so, whose reads show one value at most.
+//! C10: last write wins. Applies to LWW keyspaces, whose reads return at most one value.
 //!
-//! What a read shows was not acknowledged before a write began that was itself acknowledged before the
-//! read: however wrong the nodes' clocks are. Gets are held to it in strict keyspaces, final reads in
-//! all. Time n log n.
+//! If write A was acknowledged before write B began, and B was acknowledged before a read began,
+//! the read must not return A, regardless of clock skew. The rule applies to gets in strict
+//! keyspaces and to final reads in all keyspaces. Runs in O(n log n) time.
 
 use super::graph::{Graph, versions};
 use super::{Violation, returned};
 use crate::history::{Action, History, Op};
 
-/// Reads of several values, or of one that a newer write had taken the place of.
+/// Finds reads that return several values, or a value that a newer write had superseded.
 pub fn newest(history: &History) -> Vec<Violation> {
     let of_key = |graph: &Graph<'_>| {
         let gets = if history.run.strict { &graph.gets[..] } else { &[] };
@@ -23,7 +23,8 @@ pub fn newest(history: &History) -> Vec<Violation> {
     Graph::of_keys(history).iter().flat_map(of_key).collect()
 }
 
-/// When each write was acknowledged, and which of those acknowledged by then had begun last.
+/// Returns each write's acknowledgement time, paired with the most recently invoked of the writes
+/// acknowledged by then.
 fn last_begun<'a>(graph: &Graph<'a>) -> Vec<(u64, &'a Op)> {
     let acked = graph.writes.iter().filter_map(|write| Some((write.ok_ns()?, *write)));
     let mut acked: Vec<(u64, &Op)> = acked.collect();
@@ -37,7 +38,7 @@ fn last_begun<'a>(graph: &Graph<'a>) -> Vec<(u64, &'a Op)> {
     acked
 }
 
-/// `last` began last of the writes acknowledged before the read.
+/// Checks one read. `last` is the most recently invoked of the writes acknowledged before the read.
 fn judge(graph: &Graph<'_>, read: &Op, last: &Op) -> Option<Violation> {
     let violation = |value: &str, words| {
         Some(Violation { check: "C10", key: graph.key.into(), value: value.into(), words })
@@ -53,17 +54,17 @@ fn judge(graph: &Graph<'_>, read: &Op, last: &Op) -> Option<Violation> {
             && write.ok_ns().is_none_or(|ended| ended >= last.invoked_ns)
     };
     let is_right = match shown {
-        // A value that nobody put is for C9 to tell.
+        // C9 reports values that were never written.
         Some(value) => graph.put_of(value).is_none_or(may_be_shown),
         None => {
-            let mut deletes = graph.writes.iter().rev(); // most often it was the last
+            let mut deletes = graph.writes.iter().rev(); // the latest delete is the most likely match
             deletes.any(|it| matches!(it.action, Action::Delete { .. }) && may_be_shown(it))
         }
     };
     if is_right {
         return None;
     }
-    let words = format!("{read} returned {}, and {last} was acknowledged before", returned(read));
+    let words = format!("{read} returned {}, but {last} was acknowledged earlier", returned(read));
     violation(last.value().unwrap_or_default(), words)
 }
 

@@ -1,15 +1,17 @@
-//! C2: a regular register with siblings. For strict keyspaces, where R + W > N.
+//! C2: a key behaves as a regular register with siblings. Applies to strict keyspaces, where R +
+//! W > N.
 //!
-//! A read that begins after a write was acknowledged returns it, or what took its place, and
-//! nothing it had covered. Time: see `sweep.rs`.
+//! A read that begins after a write was acknowledged returns that write or a write that superseded
+//! it, and none of the values that it covered. See `sweep.rs` for the running time.
 
 use super::graph::Graph;
 use super::sweep::{Finding, Settled, sweep};
 use super::{Violation, returned};
 use crate::history::History;
 
-/// Reads that miss a write acknowledged before they began, or return what it had covered. That
-/// they return nothing nobody put is for [`phantoms`](super::c9::phantoms) to tell.
+/// Finds reads that miss a write acknowledged before they began, or that return a value covered by
+/// such a write. [`find_phantoms`](super::c9::find_phantoms) reports values that were never
+/// written.
 pub fn regular(history: &History) -> Vec<Violation> {
     Graph::of_keys(history).iter().flat_map(of_key).collect()
 }
@@ -24,13 +26,13 @@ fn of_key(graph: &Graph<'_>) -> Vec<Violation> {
             Finding::Missing(read, Settled { write, .. }) => (
                 write.value().unwrap_or_default(),
                 format!(
-                    "{read} returned {}, which does not account for {write}, acknowledged before",
+                    "{read} returned {}, which does not account for {write}, acknowledged earlier",
                     returned(read)
                 ),
             ),
             Finding::Replaced(read, version, Settled { write, .. }) => (
                 &version.value[..],
-                format!("{read} returned {version}, covered by {write}, acknowledged before"),
+                format!("{read} returned {version}, covered by {write}, acknowledged earlier"),
             ),
         };
         Violation { check: "C2", key: graph.key.into(), value: value.into(), words }

@@ -1,8 +1,9 @@
-//! C4: monotonic reads. What a completed read returned is not missing from later ones.
+//! C4: monotonic reads. A value that a completed read returned is not missing from later reads.
 //!
-//! Across clients in strict keyspaces, whose reads bring replicas level before they answer; within
-//! one session, with its own writes, where sessions are promised. Time: see
-//! `sweep.rs`, and as much as all reads returned together.
+//! The property holds across clients in strict keyspaces, where read repair completes before the
+//! response. Where session guarantees apply, it holds within one session and includes the session's
+//! own writes. The running time is that of `sweep.rs`, plus time proportional to the total size of
+//! all read results.
 
 use super::graph::{Graph, versions};
 use super::sweep::{Finding, Settled, sweep};
@@ -10,17 +11,17 @@ use super::{Violation, returned};
 use crate::history::{History, Op, Version};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Whose reads are compared.
+/// The set of reads that are compared with each other.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Across {
-    /// All: what one client read no later read of another misses.
+    /// Compares the reads of all clients: no read may miss a value that an earlier read returned.
     Clients,
-    /// Each session's by themselves; and it reads what it wrote.
+    /// Compares reads within each session, and also checks read-your-writes.
     Session,
 }
 
-/// Reads that lack what a read completed before they began had returned, or return what that had
-/// found covered or gone.
+/// Finds reads that miss a value returned by an earlier completed read, or that return a value
+/// which such a read had shown to be superseded or deleted.
 pub fn monotonic(history: &History, across: Across) -> Vec<Violation> {
     let graphs = Graph::of_keys(history);
     let of_key = |graph: &Graph<'_>| match across {
@@ -43,11 +44,11 @@ fn within(graph: &Graph<'_>, session: u32) -> Vec<Violation> {
     among(graph, &gets, written)
 }
 
-/// `reads` against each other, and against what is `settled` already.
+/// Checks `reads` against each other and against the writes that are already `settled`.
 fn among<'a>(graph: &Graph<'a>, reads: &[&'a Op], mut settled: Vec<Settled<'a>>) -> Vec<Violation> {
     let mut shown: BTreeMap<&str, Settled<'_>> = BTreeMap::new();
     for (read, version) in returns(reads) {
-        // A value that nobody put is not to be expected again; C9 tells of it.
+        // A value that was never written need not appear again. C9 reports it.
         let (Some(write), Some(since_ns)) = (graph.put_of(&version.value), read.ok_ns()) else {
             continue;
         };
@@ -60,7 +61,7 @@ fn among<'a>(graph: &Graph<'a>, reads: &[&'a Op], mut settled: Vec<Settled<'a>>)
     let told = sweep(graph, settled, reads).into_iter().map(|finding| match finding {
         Finding::Missing(read, Settled { write, by, .. }) => {
             let (value, returned) = (write.value().unwrap_or_default(), returned(read));
-            let words = format!("{read} returned {returned}, and before {by} had shown {value}");
+            let words = format!("{read} returned {returned}, but earlier {by} had shown {value}");
             violation(graph, value, words)
         }
         Finding::Replaced(read, version, Settled { write, by, .. }) => {
@@ -73,14 +74,15 @@ fn among<'a>(graph: &Graph<'a>, reads: &[&'a Op], mut settled: Vec<Settled<'a>>)
     found
 }
 
-/// Versions that a read returned, a later one did not, and a still later one did.
+/// Finds versions that one read returned, a later read did not, and a still later read returned
+/// again.
 fn come_back(graph: &Graph<'_>, reads: &[&Op]) -> Vec<Violation> {
     let mut seen: BTreeMap<&Version, (u64, &Op)> = BTreeMap::new();
     for (read, version) in returns(reads) {
         let Some(ended_ns) = read.ok_ns() else { continue };
         let (first_ns, last) = seen.entry(version).or_insert((ended_ns, read));
         *first_ns = ended_ns.min(*first_ns);
-        *last = read; // reads come in the order they were invoked
+        *last = read; // reads are sorted by invocation time
     }
     let back = seen.into_iter().filter_map(|(version, (first_ns, last))| {
         let from = reads.partition_point(|read| read.invoked_ns <= first_ns);
@@ -141,7 +143,7 @@ mod tests {
             30-40 s2 get b
             50-60 s3 get a";
         assert_eq!(across_clients(story), ["b", "a"]);
-        assert_eq!(within_sessions(story), [""; 0], "they are two sessions");
+        assert_eq!(within_sessions(story), [""; 0], "the reads belong to different sessions");
         assert_eq!(within_sessions(&story.replace("s3", "s2")), ["b", "a"]);
         let found = monotonic(&history(story), Across::Clients);
         assert!(found[0].words.contains("before the get (op 2, session 2"), "{}", found[0]);
@@ -156,7 +158,7 @@ mod tests {
     fn a_session_reads_what_it_wrote() {
         let story = "0-10 s1 put a\n20-30 s1 get\n20-30 s2 get";
         assert_eq!(within_sessions(story), ["a"]);
-        assert_eq!(across_clients(story), [""; 0], "nobody had read it");
+        assert_eq!(across_clients(story), [""; 0], "no read had returned the value");
     }
 
     #[test]
@@ -169,7 +171,7 @@ mod tests {
             70-80 s3 get a";
         assert_eq!(across_clients(story), ["a"]);
         assert_eq!(across_clients(&story.replace("50-60", "50-75")), [""; 0]);
-        // The other try of the put was not covered.
+        // The duplicate from the retried put was not covered.
         assert_eq!(across_clients(&story.replace("70-80 s3 get a", "70-80 s3 get a'")), [""; 0]);
     }
 }

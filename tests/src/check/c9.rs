@@ -1,14 +1,15 @@
-//! C9: no read returns what nobody put, what was refused, or one dot for two writes.
+//! C9: no read returns a value that was never written or whose put was rejected, and no two writes
+//! share a dot.
 //!
-//! Holds at every level of consistency, for every read. Time n log n.
+//! The property holds for every read at every consistency level. Runs in O(n log n) time.
 
 use super::Violation;
 use super::graph::versions;
 use crate::history::{Dot, History, Op, Outcome};
 use std::collections::BTreeMap;
 
-/// Values in reads that no put of this key had asked for by then, or only one that was told
-/// "nothing was stored"; dots that name two writes.
+/// Finds values that a read returned although no put of that key had been invoked with them, or
+/// although their put was reported as not applied. Also finds dots that identify two writes.
 pub fn phantoms(history: &History) -> Vec<Violation> {
     let puts = history.ops.iter().filter_map(|op| Some(((&op.key[..], op.value()?), op)));
     let puts: BTreeMap<(&str, &str), &Op> = puts.collect();
@@ -30,17 +31,18 @@ pub fn phantoms(history: &History) -> Vec<Violation> {
 
 fn why_phantom(put: Option<&Op>, read: &Op) -> Option<String> {
     let put = match put {
-        None => return Some("nobody put there".into()),
+        None => return Some("was never written to this key".into()),
         Some(put) => put,
     };
     match (&put.outcome, read.ended_ns) {
-        (Outcome::DefiniteFail(why), _) => Some(format!("was refused: {put}: {why}")),
-        (_, Some(ended_ns)) if put.invoked_ns > ended_ns => Some(format!("came later: {put}")),
+        (Outcome::DefiniteFail(why), _) => Some(format!("was rejected: {put}: {why}")),
+        (_, Some(ended_ns)) if put.invoked_ns > ended_ns => Some(format!("was written later: {put}")),
         _ => None,
     }
 }
 
-/// Notes the dots an operation tells of; those that were another write's are violations.
+/// Records the dots that an operation reports, and returns a violation for each dot that already
+/// identifies a different write.
 fn named_twice<'a>(
     op: &'a Op,
     named: &mut BTreeMap<(&'a str, Dot), (String, &'a Op)>,
@@ -80,7 +82,7 @@ mod tests {
     fn a_value_that_nobody_put_is_a_phantom() {
         let found = phantoms(&history("0-10 s1 put a\n20-30 s2 get a x\n40-50 s9 final x"));
         assert_eq!(values(&found), ["x", "x"]);
-        assert!(found[0].words.contains("returned x@18:1, which nobody put there"), "{}", found[0]);
+        assert!(found[0].words.contains("returned x@18:1, which was never written to this key"), "{}", found[0]);
     }
 
     #[test]
@@ -94,7 +96,7 @@ mod tests {
     fn a_value_whose_put_was_refused_is_a_phantom() {
         let found = phantoms(&history("0-10! s1 put a\n20-30 s2 get a"));
         assert_eq!(values(&found), ["a"]);
-        assert!(found[0].words.contains("was refused: the put of a (op 0"), "{}", found[0]);
+        assert!(found[0].words.contains("was rejected: the put of a (op 0"), "{}", found[0]);
     }
 
     #[test]

@@ -1,24 +1,24 @@
-//! One key's operations, and which write covered which value.
+//! The operations on one key, and the graph of which write covered which value.
 
 use crate::history::{Action, History, Op, Version};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// One key of a history.
+/// The operations on one key of a history.
 pub(super) struct Graph<'a> {
     pub(super) key: &'a str,
-    /// Successful gets, by when they were invoked; no final reads.
+    /// Successful gets in invocation order, excluding final reads.
     pub(super) gets: Vec<&'a Op>,
     /// Successful final reads.
     pub(super) finals: Vec<&'a Op>,
-    /// All puts and deletes, by when they were invoked.
+    /// All puts and deletes, in invocation order.
     pub(super) writes: Vec<&'a Op>,
     puts: BTreeMap<&'a str, &'a Op>,
-    /// For each value the writes that covered it and may have been stored.
+    /// Maps each value to the writes that covered it and may have been stored.
     covering: BTreeMap<&'a str, Vec<&'a Op>>,
 }
 
 impl<'a> Graph<'a> {
-    /// All keys of a history, by name.
+    /// Builds a graph for each key in the history, sorted by key.
     pub(super) fn of_keys(history: &'a History) -> Vec<Self> {
         let mut by_key: BTreeMap<&str, Vec<&Op>> = BTreeMap::new();
         for op in &history.ops {
@@ -46,7 +46,7 @@ impl<'a> Graph<'a> {
         self.writes.push(op);
         if let Some(value) = op.value() {
             let before = self.puts.insert(value, op);
-            assert!(before.is_none(), "two operations put {value}: the checkers need it unique");
+            assert!(before.is_none(), "two operations put {value}; the checkers require unique values");
         }
         if op.may_have_been_stored() {
             for version in op.covers() {
@@ -55,13 +55,13 @@ impl<'a> Graph<'a> {
         }
     }
 
-    /// The operation that put this value.
+    /// Returns the operation that wrote this value.
     pub(super) fn put_of(&self, value: &str) -> Option<&'a Op> {
         self.puts.get(value).copied()
     }
 
-    /// All that `from` covered, directly and through what it covered. Each value is handed over
-    /// once, for as long as the same `seen` is given.
+    /// Visits every value that `from` covered, directly or transitively. Each value is visited once
+    /// across all calls that share the same `seen` set.
     pub(super) fn covered_below(
         &self,
         from: &'a Op,
@@ -77,8 +77,8 @@ impl<'a> Graph<'a> {
         }
     }
 
-    /// Whether a read returned this value, or one that took its place, or may have found it
-    /// deleted. Looks only at writes that were invoked before the read ended.
+    /// Returns whether a read returned this value or a successor, or may have found it deleted.
+    /// Considers only writes that were invoked before the read ended.
     pub(super) fn accounts_for(&self, read: &'a Op, value: &'a str) -> bool {
         let until_ns = read.ended_ns.unwrap_or(u64::MAX);
         let (mut seen, mut above) = (BTreeSet::from([value]), vec![value]);
@@ -99,7 +99,7 @@ impl<'a> Graph<'a> {
     }
 }
 
-/// What a read returned.
+/// Returns the versions in a read's response.
 pub(super) fn versions(read: &Op) -> &[Version] {
     read.answer().map(|answer| &answer.versions[..]).unwrap_or_default()
 }

@@ -6,30 +6,31 @@
 
 use std::collections::HashSet;
 
-/// What a key holds: the number of the write that left it, or nothing.
+/// The state of a key: the number of the write that set its value, or `None` if it is absent.
 pub type State = Option<u64>;
 
-/// What a step found.
+/// The state that a step observed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Found {
-    /// It did not look.
+    /// The step did not observe the state.
     Whatever,
-    /// Just this.
+    /// The step observed exactly this state.
     This(State),
-    /// Something else than this.
+    /// The step observed a state other than this one.
     Not(State),
 }
 
-/// Something that was done, or tried.
+/// One operation on the key, completed or indeterminate.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Step {
-    /// When it was asked for.
+    /// The time at which the operation was invoked.
     pub asked: u64,
-    /// When it was answered. `None`: never, so it may have happened at any time since, or not at all.
+    /// The time of the response. If `None`, there was no response, so the operation may have taken
+    /// effect at any time after its invocation, or not at all.
     pub answered: Option<u64>,
-    /// What it found.
+    /// The state that the operation observed.
     pub found: Found,
-    /// What it left; `None`: all as it was.
+    /// The state that the operation wrote, or `None` if it changed nothing.
     pub left: Option<State>,
 }
 
@@ -43,10 +44,11 @@ impl Step {
     }
 }
 
-/// Finds an order of the steps on a key that held nothing.
+/// Checks that the steps on an initially absent key are linearizable.
 ///
 /// # Errors
-/// There is none. Gives those that cannot follow after as many as possible have happened.
+/// If no linearization exists. The error lists the steps that cannot extend the longest valid
+/// prefix.
 pub fn one_order(steps: &[Step]) -> Result<(), Vec<Step>> {
     let mut steps: Vec<&Step> = steps.iter().filter(|step| matters(step, steps)).collect();
     steps.sort_by_key(|step| step.asked);
@@ -64,7 +66,7 @@ pub fn one_order(steps: &[Step]) -> Result<(), Vec<Step>> {
         }
         let fitting: Vec<usize> = next.into_iter().filter(|at| steps[*at].fits(state)).collect();
         let looks = fitting.iter().find(|at| steps[**at].left.is_none()).copied();
-        // The last is looked at first: that is to be who asked first.
+        // The stack is popped from the end, so push the earliest invocation last.
         for at in looks.map_or(fitting, |at| vec![at]).into_iter().rev() {
             let mut happened = happened.clone();
             happened[at / 64] |= 1 << (at % 64);
@@ -77,7 +79,8 @@ pub fn one_order(steps: &[Step]) -> Result<(), Vec<Step>> {
     Err(furthest.1.into_iter().map(|at| steps[at].clone()).collect())
 }
 
-/// A write that got no answer, and that nobody saw, need not have happened.
+/// Returns whether a step constrains the search. A write that got no response and was never
+/// observed can be assumed not to have happened.
 fn matters(step: &Step, steps: &[Step]) -> bool {
     let is_seen =
         || steps.iter().any(|other| step.left.is_some_and(|it| other.found == Found::This(it)));
@@ -85,7 +88,8 @@ fn matters(step: &Step, steps: &[Step]) -> bool {
     step.answered.is_some() || (step.left.is_some() && (is_seen() || may_hide()))
 }
 
-/// Those that may be next: asked for before any other that has not happened was answered.
+/// Returns the steps that may be linearized next: those invoked before any other pending step
+/// completed.
 fn next(steps: &[&Step], happened: &[u64]) -> Vec<usize> {
     let (mut next, mut first_answer) = (Vec::new(), u64::MAX);
     for (at, step) in steps.iter().enumerate() {

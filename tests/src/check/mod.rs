@@ -1,14 +1,15 @@
-//! Checkers: pure functions from a [`History`] to what is wrong with it.
+//! Consistency checkers: pure functions that find violations in a [`History`].
 //!
-//! They know one thing about the store: a write takes the place of exactly what its context
-//! covered. So a value may be absent only if a write that covered it is there, or one that covered
-//! that, and so on; or if the chain ends in a delete, which leaves nothing to see. A put that got
-//! no answer is no excuse by itself: had it taken the value's place, it or its successor would
-//! show. A delete that got no answer is one, since nobody can see whether it was stored.
+//! The checkers make one assumption about the store: a write supersedes exactly the values that its
+//! context covered. A value may therefore be absent only if a chain of covering writes leads from
+//! it to a value that is present, or to a delete, which leaves nothing visible. An indeterminate
+//! put does not explain a missing value by itself: if it had superseded the value, that put or its
+//! successor would be visible. An indeterminate delete does explain it, because a client cannot
+//! observe whether the delete was stored.
 //!
-//! Each write has a value of its own, and what a context covered is what the get or put that gave
-//! it showed. Values are covered by name, and come back by dot: a write that was tried twice may
-//! be stored twice, and show again when only one of the two was replaced.
+//! Every write has a unique value, and a context covers what the get or put that produced it
+//! returned. Coverage is tracked by value name and resurrection by dot, because a retried write may
+//! be stored twice and reappear when only one of the two copies was superseded.
 
 #[cfg(test)]
 mod brute_force;
@@ -25,19 +26,18 @@ use crate::history::{History, Op};
 use std::fmt;
 use std::path::Path;
 
-/// Violations that are printed; the rest are counted.
+/// The maximum number of violations to print. The rest are only counted.
 const SHOWN_MAX: usize = 20;
 
-/// A promise that was not kept.
+/// A violation of a consistency guarantee.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Violation {
-    /// The checker: `C1`, …
+    /// The name of the checker, such as `C1`.
     pub check: &'static str,
-    /// The key.
     pub key: String,
-    /// The value; empty when it is about no single one.
+    /// The affected value, or empty if the violation does not concern a single value.
     pub value: String,
-    /// What is wrong, with the operations and their times.
+    /// A description of the violation, with the operations involved and their times.
     pub words: String,
 }
 
@@ -47,8 +47,10 @@ impl fmt::Display for Violation {
     }
 }
 
-/// All that holds for the keyspace of this history: C9; C10 where the newest wins, and else C1; C2 if it is strict, and C4 if its gets
-/// read more than half of the replicas besides.
+/// Runs every checker that applies to the history's keyspace.
+///
+/// C9 always applies. An LWW keyspace is also checked by C10, and any other by C1. C2 is added for
+/// a strict keyspace, and C4 if its gets also read a majority of the replicas.
 pub fn all(history: &History) -> Vec<Violation> {
     let mut found = c9::phantoms(history);
     if history.run.newest_wins {
@@ -65,10 +67,10 @@ pub fn all(history: &History) -> Vec<Violation> {
     found
 }
 
-/// Ends the test if [`all`] finds anything, and then keeps the history in `dir`.
+/// Fails the test if [`run_all`] finds a violation, after saving the history in `dir`.
 ///
 /// # Panics
-/// With the violations, the seed, and where the history is.
+/// With the violations, the seed and the path of the saved history.
 pub fn expect_sound(history: &History, dir: &Path) {
     let found = all(history);
     if found.is_empty() {
@@ -76,14 +78,14 @@ pub fn expect_sound(history: &History, dir: &Path) {
     }
     let path = dir.join(format!("history-{}.jsonl", history.run.keyspace));
     let kept = match history.save(&path) {
-        Ok(()) => format!("kept in {}", path.display()),
-        Err(error) => format!("not kept: {error:#}"),
+        Ok(()) => format!("saved in {}", path.display()),
+        Err(error) => format!("not saved: {error:#}"),
     };
     let (seed, keyspace) = (history.run.seed, &history.run.keyspace);
     panic!("keyspace {keyspace}, seed {seed}; the history is {kept}\n{}", listed(&found));
 }
 
-/// The first of them, a line each.
+/// Formats the first violations, one per line.
 pub fn listed(found: &[Violation]) -> String {
     let shown = found.iter().take(SHOWN_MAX).map(|violation| format!("{violation}\n"));
     let rest = found.len().saturating_sub(SHOWN_MAX);
@@ -91,7 +93,7 @@ pub fn listed(found: &[Violation]) -> String {
     shown.chain(rest).collect()
 }
 
-/// What a read returned, in words.
+/// Formats the versions that a read returned.
 fn returned(read: &Op) -> String {
     let versions = read.answer().map(|answer| &answer.versions[..]).unwrap_or_default();
     let names: Vec<String> = versions.iter().map(ToString::to_string).collect();

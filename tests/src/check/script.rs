@@ -1,14 +1,14 @@
-//! Histories for the tests of the checkers, in a form that can be checked by hand.
+//! A compact notation for the histories in the checkers' own tests.
 //!
-//! A line is `FROM-TO sSESSION put VALUE`, `… put VALUE over VALUES`, `… delete over VALUES`,
-//! `… get VALUES` or `… final VALUES`. The times are in microseconds. `TO` may be `?` (no answer),
-//! or end in `?` (given up, nobody knows) or `!` (refused). A value is a letter, stored under a dot
-//! of its own; with a `'` it is the same value under another dot.
+//! A line is `FROM-TO sSESSION put VALUE`, `… put VALUE over VALUES`, `… delete over VALUES`, `…
+//! get VALUES` or `… final VALUES`. Times are in microseconds. `TO` may be `?` (no response), or
+//! end in `?` (the client gave up; indeterminate) or `!` (rejected). A value is a letter and has
+//! its own dot. A trailing `'` denotes the same value under a different dot.
 
 use super::Violation;
 use crate::history::{Action, Answer, Dot, History, Op, Outcome, Run, Version};
 
-/// The history a script tells of one key.
+/// Parses a script into the history of a single key.
 pub(super) fn history(script: &str) -> History {
     let lines = script.lines().map(str::trim).filter(|line| !line.is_empty());
     let ops = lines.enumerate().map(|(id, line)| op(id as u64, line));
@@ -16,7 +16,7 @@ pub(super) fn history(script: &str) -> History {
     History { run, ops: ops.collect() }
 }
 
-/// The values of violations.
+/// Returns the value that each violation concerns.
 pub(super) fn values(found: &[Violation]) -> Vec<String> {
     found.iter().map(|violation| violation.value.clone()).collect()
 }

@@ -1,10 +1,12 @@
-//! One walk over a key's reads in the order they began, with what each must account for.
+//! A single pass over a key's reads in invocation order, tracking the writes that each read must
+//! account for.
 //!
-//! A write is *settled* from some time on: it was acknowledged, or a read had returned it. A read
-//! that begins later must account for it, and must not return what it had covered. Only settled
-//! values that no settled write covers need a look, since to account for the covering one is to
-//! account for the covered: these are about as many as there are siblings. So a walk takes about
-//! n log n, and for each read a look at the puts that are under way or were never answered.
+//! A write is *settled* once it has been acknowledged or returned by a read. A read that begins
+//! later must account for that write, and must not return the values that it covered. Only settled
+//! values that no settled write covers need checking, because accounting for a write also accounts
+//! for the values that it covers. There are about as many of those as there are siblings. A pass
+//! therefore takes about O(n log n) time, plus a scan per read of the puts that are in flight or
+//! got no response.
 
 use super::graph::{Graph, versions};
 use crate::history::{Op, Version};
@@ -15,20 +17,20 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(super) struct Settled<'a> {
     pub(super) write: &'a Op,
     pub(super) since_ns: u64,
-    /// What shows it: the write's own answer, or a read that returned it.
+    /// The operation that settled the write: the write itself, or a read that returned it.
     pub(super) by: &'a Op,
 }
 
-/// What is wrong with a read.
+/// A violation found in a read.
 pub(super) enum Finding<'a> {
-    /// It accounts neither for this write nor for one that took its place.
+    /// The read accounts for neither this write nor a successor.
     Missing(&'a Op, Settled<'a>),
-    /// It returned what this write had covered.
+    /// The read returned a version that this write had covered.
     Replaced(&'a Op, &'a Version, Settled<'a>),
 }
 
-/// Walks over `reads`, which are in the order they were invoked. A value that is missing, or back,
-/// is told of at the first read that shows it.
+/// Checks `reads`, which must be in invocation order. A missing or resurrected value is reported
+/// only for the first read that reveals it.
 pub(super) fn sweep<'a>(
     graph: &Graph<'a>,
     mut settled: Vec<Settled<'a>>,
@@ -48,11 +50,11 @@ pub(super) fn sweep<'a>(
 
 #[derive(Default)]
 struct Walk<'a> {
-    /// Settled, and not covered by anything settled.
+    /// Settled values that no settled write covers.
     open: BTreeMap<&'a str, Settled<'a>>,
-    /// Covered by something settled, directly or through what that covered.
+    /// Values that a settled write covers, directly or transitively.
     covered: BTreeSet<&'a str>,
-    /// Never to be returned again: what something settled had covered directly.
+    /// Versions that a settled write covers directly, which must never be returned again.
     replaced: BTreeMap<&'a Version, Settled<'a>>,
 }
 

@@ -16,27 +16,27 @@ use serde_json::Value;
 use std::time::Duration;
 use tonic::Status;
 
-/// A request, ready to be tried.
+/// A client request that can be sent over any transport.
 #[derive(Clone)]
 pub enum Request {
-    /// Reads.
+    /// Reads a key.
     Get(GetRequest),
-    /// Stores.
+    /// Writes a value.
     Put(PutRequest),
-    /// Leaves a tombstone.
+    /// Deletes a key by writing a tombstone.
     Delete(DeleteRequest),
 }
 
-/// What came back.
+/// The response to a successful request.
 pub enum Reply {
-    /// Of a get.
+    /// The response to a get.
     Get(GetReply),
-    /// Of a put or a delete.
+    /// The response to a put or a delete.
     Write(WriteReply),
 }
 
 impl Reply {
-    /// What whoever asked has seen now.
+    /// Returns the causal context in the response.
     pub fn into_context(self) -> Bytes {
         match self {
             Self::Get(reply) => reply.context,
@@ -45,23 +45,23 @@ impl Reply {
     }
 }
 
-/// A connection of one session to one node.
+/// A session's connection to one node.
 pub enum Way {
-    /// gRPC.
+    /// gRPC with single-key calls.
     Grpc(Client),
-    /// gRPC, each get and put as a batch of one.
+    /// gRPC, with each get and put sent as a batch of one.
     Batches(Client),
-    /// HTTP/1.1, in the clear.
+    /// Plaintext HTTP/1.1.
     Http(Connection),
 }
 
 impl Request {
-    /// Whether it changes anything.
+    /// Returns whether the request is a put or a delete.
     pub fn is_write(&self) -> bool {
         !matches!(self, Self::Get(_))
     }
 
-    /// How long the node may take.
+    /// Sets the server-side timeout.
     pub fn give(&mut self, time: Duration) {
         let timeout_ms = match self {
             Self::Get(get) => &mut get.timeout_ms,
@@ -73,7 +73,7 @@ impl Request {
 }
 
 impl Way {
-    /// Connects.
+    /// Connects to a node over HTTP or gRPC.
     pub async fn open(
         address: &str,
         by_http: bool,
@@ -86,11 +86,11 @@ impl Way {
         }
         match tokio::time::timeout(patience, Connection::open(address)).await {
             Ok(connection) => connection.map(Self::Http).map_err(|error| error.to_string()),
-            Err(_) => Err(format!("not connected within {} ms", patience.as_millis())),
+            Err(_) => Err(format!("failed to connect within {} ms", patience.as_millis())),
         }
     }
 
-    /// The same way, for batches, if it is gRPC.
+    /// Switches a gRPC connection to batch calls. Other transports are unchanged.
     pub fn in_batches(self) -> Self {
         match self {
             Self::Grpc(client) => Self::Batches(client),
@@ -98,7 +98,8 @@ impl Way {
         }
     }
 
-    /// A node that refuses says why in the status's detail; without one the transport failed.
+    /// Sends a request. An error from the node has an error detail in its status, and a transport
+    /// error does not.
     pub async fn send(&mut self, request: &Request) -> Result<Reply, Status> {
         match self {
             Self::Grpc(client) => by_grpc(client, request).await,
@@ -144,7 +145,8 @@ async fn in_a_batch(client: &Client, request: &Request) -> Result<Reply, Status>
     }
 }
 
-/// Keyspaces have to be named, and names and keys are plain: nothing in them has to be escaped.
+/// Sends a request over HTTP. The keyspace must be given explicitly, and neither it nor the key may
+/// need escaping.
 async fn by_http(connection: &mut Connection, request: &Request) -> Result<Reply, Status> {
     let (method, (keyspace, key), timeout_ms) = match request {
         Request::Get(get) => ("GET", (&get.keyspace, &get.key), get.timeout_ms),
@@ -182,7 +184,7 @@ async fn by_http(connection: &mut Connection, request: &Request) -> Result<Reply
     Ok(Reply::Get(GetReply { siblings: siblings.collect(), context, ..Default::default() }))
 }
 
-/// The values of an answer that has more than one.
+/// Decodes the values in a response that has siblings.
 fn several(answer: &Answer) -> Vec<Vec<u8>> {
     let found = answer.json();
     let values = found["values"].as_array().into_iter().flatten();

@@ -41,7 +41,7 @@ pub struct Test {
 inventory::collect!(Test);
 
 impl Test {
-    /// A test named by the path of its function, including the crate.
+    /// Creates a test named after the path of its function, including the crate.
     pub const fn new(path: &'static str, function: fn()) -> Self {
         Self { path, function, needs: &[], is_long: false, ignore: None, should_panic: None }
     }

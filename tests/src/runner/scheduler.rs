@@ -46,7 +46,7 @@ impl Scheduler {
         Self { cores, tests_max, state: Mutex::default(), changed: Condvar::new() }
     }
 
-    /// The number of threads that may call [`Self::admit`].
+    /// Returns the number of threads that may call [`Self::admit`].
     pub(super) fn tests_max(&self) -> usize {
         self.tests_max
     }
@@ -86,7 +86,7 @@ impl Drop for Permit<'_> {
     }
 }
 
-/// The time that all cores have spent on anything but idling. `None` without Linux's `/proc`.
+/// Returns the total non-idle time of all cores, or `None` if Linux's `/proc` is unavailable.
 fn machine_busy_seconds() -> Option<f64> {
     let stat = std::fs::read_to_string("/proc/stat").ok()?;
     // user, nice, system, idle, iowait, irq, softirq, steal
@@ -94,7 +94,7 @@ fn machine_busy_seconds() -> Option<f64> {
     seconds(fields.filter(|(index, _)| *index != 3).map(|(_, ticks)| ticks))
 }
 
-/// The CPU time of this process and of the children that it has waited for.
+/// Returns the CPU time of this process and of the children that it has waited for.
 pub(super) fn own_cpu_seconds() -> Option<f64> {
     let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
     seconds(stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(4))

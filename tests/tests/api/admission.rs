@@ -31,7 +31,7 @@ fn a_cluster_under_siege_serves_who_behaves_and_keeps_nothing_of_it() {
     let options = Options { per_second: Some(200), by_http: all.sessions / 2, ..all };
     let before = {
         let load = Load::start(&cluster.nodes, options.clone());
-        eventually("the load to go on", || (load.begun() > 1000).then_some(()));
+        eventually("the load to make progress", || (load.begun() > 1000).then_some(()));
         Summary::of(&load.stop())
     };
     let files_before: Vec<usize> = cluster.nodes.iter().map(open_files).collect();
@@ -52,22 +52,22 @@ fn a_cluster_under_siege_serves_who_behaves_and_keeps_nothing_of_it() {
     let connections = siege.connections();
     drop(siege);
     let during = Summary::of(&load.stop());
-    // Figures are for people: how quick a machine is that runs many things is no test.
-    println!("{connections} connections of attackers; memory at most {memory:?} KiB");
+    // The figures are only printed, because latency on a shared machine is not a reliable test.
+    println!("{connections} attacker connections; peak memory {memory:?} KiB");
     println!("before:\n{before}\nunder siege:\n{during}");
 
-    assert!(connections > 500, "{connections} are no siege");
+    assert!(connections > 500, "too few attacker connections: {connections}");
     for kind in ["get", "put", "delete"] {
         let counts = during.of_kind(kind);
-        assert!(counts.ok > 20, "too few to say anything\n{during}");
+        assert!(counts.ok > 20, "too few successful operations\n{during}");
         assert_eq!(counts.failed + counts.indeterminate, 0, "{kind}s failed\n{during}");
     }
     for (position, node) in cluster.nodes.iter().enumerate() {
         assert!(!node.log().contains("panicked"), "{}", node.log());
-        eventually("connections to be given back", || {
+        eventually("connections to be closed", || {
             (open_files(node) <= files_before[position] + 8).then_some(())
         });
-        // What a node is given (16 MiB of pages, four layers of writes) and what clients may take.
+        // The limit covers the 16 MiB page cache, four memtables and the client memory budget.
         assert!(memory[position] < 700 * 1024, "{memory:?} KiB");
         cluster.wait_until_up(position, &["n1", "n2", "n3"]);
     }
@@ -75,25 +75,25 @@ fn a_cluster_under_siege_serves_who_behaves_and_keeps_nothing_of_it() {
     assert!(status.contains("agreed by 3 of 3"), "{status}");
 }
 
-/// So much nicer than those of nodes.
+/// How much higher the nice value of client threads is than that of peer threads.
 const NICER_BY: i32 = 5;
 
-/// Of a process's or a thread's `stat`, the fields after its name.
+/// Splits a process or thread `stat` line into the part up to the name and the fields after it.
 fn after_name(stat: &str) -> (&str, Vec<&str>) {
     let (name, rest) = stat.rsplit_once(')').unwrap();
     (name, rest.split_whitespace().collect())
 }
 
-/// Nodes inherit it.
+/// Returns this process's nice value, which the nodes inherit.
 fn own_niceness() -> i32 {
     after_name(&fs::read_to_string("/proc/self/stat").unwrap()).1[16].parse().unwrap()
 }
 
-/// Of a node's threads for clients: how nice they are, and the processor time they have used, ticks.
+/// Returns the nice value and the CPU time, in ticks, of each of a node's client threads.
 fn client_threads(node: &Node) -> Vec<(i32, u64)> {
     let tasks = fs::read_dir(format!("/proc/{}/task", node.pid())).unwrap();
     let stat = |task: std::io::Result<fs::DirEntry>| {
-        let stat = fs::read_to_string(task.ok()?.path().join("stat")).ok()?; // it may have ended
+        let stat = fs::read_to_string(task.ok()?.path().join("stat")).ok()?; // the thread may have exited
         let (name, fields) = after_name(&stat);
         let number = |at: usize| fields[at].parse::<i64>().unwrap();
         let used = (number(11) + number(12)) as u64;
@@ -105,7 +105,7 @@ fn client_threads(node: &Node) -> Vec<(i32, u64)> {
 #[test(needs(PROCFS))]
 fn clients_are_served_by_threads_that_let_those_of_nodes_go_first() {
     let secured = Cluster::secured_with(2, |_| {});
-    // In the clear, by their addresses.
+    // Without TLS, peers are recognized by their addresses.
     let clear = Cluster::start_with(2, own_address);
     for cluster in [secured, clear] {
         let used = |node: &Node| client_threads(node).iter().map(|(_, used)| used).sum::<u64>();
@@ -115,7 +115,7 @@ fn clients_are_served_by_threads_that_let_those_of_nodes_go_first() {
         assert!(!threads.is_empty() && threads.iter().all(|it| it.0 == nicer), "{threads:?}");
         let client = cluster.client(0);
         let before = (used(asked), used(other));
-        eventually("requests to take time of clients' threads", || {
+        eventually("requests to consume CPU time on the client threads", || {
             let get = |number: u32| {
                 let key = format!("k{number}").into_bytes().into();
                 let mut kv = client.kv();
@@ -125,9 +125,9 @@ fn clients_are_served_by_threads_that_let_those_of_nodes_go_first() {
             assert!(gets.iter().all(Result::is_ok), "{gets:?}");
             (used(asked) >= before.0 + 100).then_some(())
         });
-        // The other one answered for half of the keys, and had no client.
-        let others = used(other).saturating_sub(before.1); // a thread may have ended
-        assert!(others <= 3, "{others} ticks: links are served by the threads of clients");
+        // The other node served replica reads for half of the keys, but had no clients.
+        let others = used(other).saturating_sub(before.1); // a thread may have exited
+        assert!(others <= 3, "{others} ticks: peer connections are served by client threads");
     }
 }
 
@@ -141,8 +141,8 @@ fn members_that_are_known_by_names_are_told_by_the_addresses_these_lead_to() {
     let cluster = cluster.init();
     let asked = &cluster.nodes[0];
     let used = || client_threads(asked).iter().map(|(_, used)| used).sum::<u64>();
-    // Clients come from there too.
-    eventually("requests to be served by the threads of nodes", || {
+    // Clients connect from the same address, so they are treated as peers.
+    eventually("requests to be served by peer threads", || {
         let (client, before) = (cluster.client(0), used());
         let get = |number: u32| {
             let key = format!("k{number}").into_bytes().into();
@@ -157,7 +157,7 @@ fn members_that_are_known_by_names_are_told_by_the_addresses_these_lead_to() {
     });
 }
 
-/// Connects, says something, and returns what is heard until the node closes the connection.
+/// Connects, sends bytes, and returns everything received until the node closes the connection.
 fn until_closed(address: &str, says: &[u8]) -> Vec<u8> {
     let mut stream = TcpStream::connect(address).unwrap();
     stream.set_read_timeout(Some(tests::PATIENCE)).unwrap();
@@ -174,10 +174,10 @@ fn who_says_nothing_in_time_is_not_waited_for() {
     let secured = Cluster::secured_with(1, |_| {});
     let node = &secured.nodes[0];
     until_closed(&node.address, b"\x16\x03\x01");
-    eventually("the log to say so", || {
+    eventually("the timeout to be logged", || {
         node.log().contains("no handshake within 5 s").then_some(())
     });
-    // In the words of who does not speak HTTP/2.
+    // A plaintext HTTP/1.1 client gets an error in its own protocol.
     let heard = until_closed(&node.address, b"GET / HTTP/1.1\r\nhost: x\r\n\r\n");
     let heard = text(&heard);
     assert!(heard.starts_with("HTTP/1.1 400") && heard.contains("speaks TLS"), "{heard}");
@@ -194,7 +194,7 @@ fn a_large_request_is_refused_in_words_and_its_connection_goes_on() {
         let key = format!("k{number}").into_bytes().into();
         async move { kv.put(PutRequest { key, value, ..Default::default() }).await }
     };
-    // Refused before they are heard, they must not be errors of the connection.
+    // Rejecting requests before their bodies are read must not cause a connection error.
     let outcomes = cluster.block_on(futures_util::future::join_all((0..200).map(put)));
     for outcome in outcomes {
         let refused = outcome.unwrap_err();
@@ -211,11 +211,11 @@ fn who_does_not_take_what_it_asked_for_is_cut_off() {
     let files = open_files(node);
     let mut stream = TcpStream::connect(&node.address).unwrap();
     ask_for_all(&mut stream, &large).unwrap();
-    eventually("the log to say so", || {
+    eventually("the slow reader to be logged", || {
         node.log().contains("it takes what it asked for too slowly").then_some(())
     });
-    eventually("its file to be given back", || (open_files(node) <= files).then_some(()));
-    drop(stream); // it was there until now
+    eventually("the socket to be closed", || (open_files(node) <= files).then_some(()));
+    drop(stream); // keep the client side open until now
 }
 
 #[test]
@@ -224,12 +224,12 @@ fn who_begins_handshakes_and_ends_none_keeps_nobody_else_out() {
     let node = &cluster.nodes[0];
     let silent = |_| TcpStream::connect(&node.address).unwrap();
     let silent: Vec<TcpStream> = (0..40).map(silent).collect();
-    eventually("the log to say so", || {
+    eventually("the rejection to be logged", || {
         node.log().contains("it connects too often at once").then_some(())
     });
-    // They all come from here: it is the next one's turn once they are over.
+    // All connections come from one address, so a new one is accepted once these are closed.
     drop(silent);
-    eventually("a place", || {
+    eventually("a free handshake slot", || {
         let dial = cluster.dial();
         let address = [node.address.clone()];
         cluster.block_on(Client::connect_by(&dial, &address, Duration::from_secs(5))).ok()
@@ -240,7 +240,7 @@ fn who_begins_handshakes_and_ends_none_keeps_nobody_else_out() {
 fn who_comes_in_a_crowd_in_the_clear_is_served() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
-    node.signal(Signal::STOP); // it finds them all at once
+    node.signal(Signal::STOP); // so that all connections are pending when it resumes
     let come = |_| {
         let mut stream = TcpStream::connect(&node.address).unwrap();
         stream.set_read_timeout(Some(tests::PATIENCE)).unwrap();
@@ -259,7 +259,7 @@ fn who_comes_in_a_crowd_in_the_clear_is_served() {
 #[test]
 fn so_many_watch_a_node_and_then_no_more() {
     let cluster = Cluster::start(1);
-    // One has 128 streams at most.
+    // One connection allows at most 128 streams.
     let clients = [0, 0, 0].map(|node| cluster.client(node));
     let ask = WatchClusterRequest { interval_ms: 60_000, ..Default::default() };
     let mut watches = Vec::new();
@@ -271,12 +271,12 @@ fn so_many_watch_a_node_and_then_no_more() {
         }
         None
     });
-    let refused = refused.unwrap_or_else(|| panic!("{} watch it", watches.len()));
+    let refused = refused.unwrap_or_else(|| panic!("all {} watches were accepted", watches.len()));
     assert_eq!(proto::error::detail(&refused).unwrap().code(), ErrorCode::Overloaded);
     assert_eq!(watches.len(), 256);
-    // Who leaves makes room.
+    // Closing a watch frees its slot.
     watches.pop();
-    eventually("a place", || {
+    eventually("a free watch slot", || {
         let mut admin = clients[0].admin();
         cluster.block_on(admin.watch_cluster(ask)).ok()
     });
@@ -289,14 +289,14 @@ fn one_address_has_so_many_connections_and_then_no_more() {
     });
     let (dial, address) = (cluster.dial(), [cluster.nodes[0].address.clone()]);
     let connect = || cluster.block_on(Client::connect_by(&dial, &address, Duration::from_secs(5)));
-    // That of the kvctl which made the cluster may not be given back yet.
-    let mut held: Vec<Client> = (0..8).map(|_| eventually("a place", || connect().ok())).collect();
+    // The connection of the kvctl that formed the cluster may not be closed yet.
+    let mut held: Vec<Client> = (0..8).map(|_| eventually("a free connection slot", || connect().ok())).collect();
     assert!(connect().is_err());
     let says = "it has 8 connections, as many as one address may have";
-    eventually("the log to say so", || cluster.nodes[0].log().contains(says).then_some(()));
-    // A place that is given up is somebody else's.
+    eventually("the rejection to be logged", || cluster.nodes[0].log().contains(says).then_some(()));
+    // Closing a connection frees its slot.
     held.pop();
-    held.push(eventually("a place", || connect().ok()));
+    held.push(eventually("a free connection slot", || connect().ok()));
 }
 
 #[test]
@@ -305,7 +305,7 @@ fn who_connects_again_and_again_waits_and_is_served() {
     const PER_SECOND: u32 = 20;
     const TIMES: u32 = 60;
     let cluster = Cluster::start_with(1, |node| {
-        own_address(node); // a member's address does not wait
+        own_address(node); // member addresses are exempt from the rate limit
         node.env.push(("KVD_CONNECTIONS_PER_ADDRESS_MAX", BURST.to_string()));
         node.env.push(("KVD_CONNECTS_PER_SECOND_MAX", PER_SECOND.to_string()));
     });
@@ -315,17 +315,17 @@ fn who_connects_again_and_again_waits_and_is_served() {
         let mut stream = TcpStream::connect(&node.address).unwrap();
         stream.set_read_timeout(Some(tests::PATIENCE)).unwrap();
         stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").unwrap();
-        stream.read_exact(&mut [0; 9]).expect("the node's settings");
+        stream.read_exact(&mut [0; 9]).expect("failed to read the SETTINGS frame");
     }
     let at_least = Duration::from_secs(1) * (TIMES - BURST - 1) / PER_SECOND;
     assert!(begun.elapsed() >= at_least, "{:?}", begun.elapsed());
     let says = format!("waits: it connects more than {PER_SECOND} times a second");
     assert!(node.log().contains(&says), "{}", node.log());
-    // So many wait, and no more.
+    // The number of waiting connections is also limited.
     let connect = |_| TcpStream::connect(&node.address).unwrap();
     let at_once: Vec<TcpStream> = (0..3 * BURST + 64).map(connect).collect();
     let says = format!("is refused: it connects more than {PER_SECOND} times a second");
-    eventually("the log to say so", || node.log().contains(&says).then_some(()));
+    eventually("the rejection to be logged", || node.log().contains(&says).then_some(()));
     drop(at_once);
 }
 
@@ -344,31 +344,31 @@ fn what_clients_send_takes_no_more_memory_than_there_is_for_it() {
         });
     let outcomes = cluster.block_on(futures_util::future::join_all(puts));
     let refused: Vec<&tonic::Status> = outcomes.iter().filter_map(|it| it.as_ref().err()).collect();
-    assert!((1..24).contains(&refused.len()), "some fit");
+    assert!((1..24).contains(&refused.len()), "some puts, but not all, must be rejected");
     for status in &refused {
         let detail = proto::error::detail(status).unwrap_or_else(|| panic!("{status:?}"));
         assert_eq!(detail.code(), ErrorCode::Overloaded, "{status:?}");
     }
-    println!("{} of 24 refused", refused.len());
+    println!("{} of 24 rejected", refused.len());
     let ask = GetClusterRequest::default();
     let view = cluster.block_on(async { client.admin().get_cluster(ask).await }).unwrap();
     let stats = view.into_inner().nodes[0].stats.clone().unwrap();
-    assert_eq!(stats.failures, refused.len() as u64, "refusals are failures");
-    // It is there again.
+    assert_eq!(stats.failures, refused.len() as u64, "rejections count as failures");
+    // The memory is available again.
     let mut kv = client.kv();
     let key = b"after".as_slice().into();
     let put = PutRequest { key, value, ..Default::default() };
     cluster.block_on(async { kv.put(put).await }).unwrap();
     assert!(memory_kib(cluster.nodes[0].pid()).0 < 600 * 1024);
 
-    // However many list all that at once, it takes no more.
+    // Many concurrent scans of this data stay within the limit too.
     cluster.nodes[0].stop();
     cluster.nodes[0].start();
     let client = cluster.client(0);
     let scans = (0..200).map(|_| {
         let mut kv = client.kv();
         async move {
-            // As the error advises: again in a moment.
+            // Retry after a short delay, as the error advises.
             loop {
                 match kv.scan(ScanRequest { timeout_ms: 60_000, ..Default::default() }).await {
                     Ok(page) => return page.into_inner(),
@@ -384,7 +384,7 @@ fn what_clients_send_takes_no_more_memory_than_there_is_for_it() {
     });
     let before = memory_kib(cluster.nodes[0].pid()).1;
     let pages = cluster.block_on(futures_util::future::join_all(scans));
-    assert!(pages.iter().all(|page| page.items.len() == 1), "a value is more than a page");
+    assert!(pages.iter().all(|page| page.items.len() == 1), "one value exceeds the page size");
     let grew_kib = memory_kib(cluster.nodes[0].pid()).1 - before;
     assert!(grew_kib < 600 * 1024, "{grew_kib} KiB for 200 pages of 8 MiB");
 }

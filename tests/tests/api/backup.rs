@@ -1,4 +1,4 @@
-//! Backups of real clusters, and what comes back from them.
+//! Backup, restore, dump and load on real clusters.
 
 use proto::v1::GetRequest;
 use std::fs;
@@ -9,12 +9,12 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use tests::process::{Cluster, binary, ok, run, text};
 use tests::topology::{exits, json};
 
-/// Rows that `load` takes.
+/// Generates input rows for `kvctl load`.
 fn rows(range: std::ops::Range<u32>, value: &str) -> String {
     range.map(|i| format!("{{\"key\":\"k{i}\",\"value\":\"{value} {i}\"}}\n")).collect()
 }
 
-/// What a keyspace holds, in an order that no cluster changes.
+/// Returns a keyspace's contents, sorted so that they can be compared across clusters.
 fn held(cluster: &Cluster, keyspace: &str) -> Vec<String> {
     let dump = text(&ok(cluster.kvctl(&["dump", "--hash", "-k", keyspace])));
     let mut lines: Vec<String> = dump.lines().map(str::to_owned).collect();
@@ -50,7 +50,7 @@ fn kvctl(cluster: &Cluster, line: &str) -> Output {
     run(cluster.kvctl(&line.split(' ').collect::<Vec<_>>()))
 }
 
-/// Runs such a command, which must succeed, and returns its standard output.
+/// Runs a kvctl command, asserts that it succeeds, and returns its standard output.
 #[track_caller]
 fn succeeds(cluster: &Cluster, line: &str) -> String {
     let output = kvctl(cluster, line);
@@ -68,7 +68,7 @@ fn assert_contains(output: &[u8], expected: &str) {
     assert!(text(output).contains(expected), "{expected:?} is not in {}", text(output));
 }
 
-/// The values of a key with their expiry times (0: never), sorted.
+/// Returns the sorted values of a key with their expiry times, where 0 means no expiry.
 fn stored(cluster: &Cluster, keyspace: &str, key: &str) -> Vec<(String, u64)> {
     let (keyspace, key) = (keyspace.to_owned(), key.to_owned().into());
     let get = GetRequest { keyspace, key, timeout_ms: 30_000, ..GetRequest::default() };
@@ -125,7 +125,7 @@ fn what_a_cluster_held_is_held_by_a_smaller_one_after_a_restore() {
 
     let cluster = Cluster::start(1);
     exits(&run(cluster.kvctl(&["backup", "restore", at, "--no-input"])), 9);
-    assert!(held(&cluster, "default").is_empty(), "nothing is done unasked");
+    assert!(held(&cluster, "default").is_empty(), "restore must not write without confirmation");
     for _ in 0..2 {
         ok(cluster.kvctl(&["backup", "restore", at, "--yes"]));
         assert_eq!(keyspaces.map(|keyspace| held(&cluster, keyspace)), before);
@@ -157,7 +157,7 @@ fn the_next_backup_has_what_changed_and_stands_alone() {
     assert_eq!((ids.len(), &ids[1]["keyspaces"][0]["keys"]), (2, &"2002".into()));
     let second = dir.path().join(ids[1]["backup"].as_str().unwrap());
     let shared = files(&second).iter().filter(|it| it.metadata().unwrap().nlink() == 2).count();
-    assert_eq!(shared, files(&first).len(), "what stayed the same is there once");
+    assert_eq!(shared, files(&first).len(), "unchanged files are shared by hard link");
 
     let into = |backup: &Path, name: &str| {
         let restore = ["backup", "restore", backup.to_str().unwrap(), "-k", "default", "--yes"];
@@ -167,7 +167,7 @@ fn the_next_backup_has_what_changed_and_stands_alone() {
     assert_eq!(into(&first, "then"), then);
     fs::remove_dir_all(&first).unwrap();
     assert_eq!(into(&second, "now"), now);
-    // Back to what was: a value that was lost since is there again, and one that came since stays.
+    // An in-place restore brings back deleted values and keeps values written since the backup.
     ok(cluster.kvctl(&["delete", "k1", "k2002"]));
     ok(cluster.kvctl(&["put", "later", "v"]));
     ok(cluster.kvctl(&["backup", "restore", at, "-k", "default", "--yes"]));
@@ -193,7 +193,7 @@ fn a_damaged_backup_is_told_of_and_changes_nothing() {
     assert!(text(&verify.stdout).contains(file.file_name().unwrap().to_str().unwrap()));
     exits(&run(cluster.kvctl(&["backup", "restore", at, "--yes"])), 11);
     assert_eq!(text(&ok(cluster.kvctl(&["get", "k1"]))), "newer");
-    // It is no base for the next.
+    // The corrupt backup is not used as the base of the next one.
     let next = backup(&cluster, dir.path(), &[]);
     ok(cluster.kvctl(&["backup", "verify", next.to_str().unwrap()]));
 }
@@ -613,7 +613,7 @@ fn five_nodes_load_back_up_and_restore_every_kind_of_keyspace() {
         features.map(|(name, flags)| (format!("{kind}-{name}"), format!("{mode}{flags}")))
     });
     let keyspaces: Vec<(String, String)> = keyspaces.collect();
-    // Sorted keys and values, and the expiry of each.
+    // Returns the sorted keys and values, and the expiry time of each.
     let contents = |keyspace: &str| {
         let dump = succeeds(&cluster, &format!("-k {keyspace} dump --timeout 60s"));
         let entry = |line: &str| {

@@ -1,4 +1,4 @@
-//! Many puts and gets in one call: real processes.
+//! Batch puts and gets on real clusters.
 
 use bytes::Bytes;
 use proto::v1::{
@@ -14,7 +14,8 @@ use tests::rng::seed_of_run;
 use tests::scenario::wait_until_no_hints;
 use tests::topology::exits;
 
-/// Machines that run tests are busy, and nodes are built without optimisation.
+/// A generous request timeout, because test machines are busy and nodes are built without
+/// optimisation.
 const PATIENCE_MS: u32 = 30_000;
 
 fn put(key: &str, value: impl Into<Bytes>) -> PutRequest {
@@ -74,11 +75,11 @@ fn each_key_of_a_batch_has_an_outcome_of_its_own() {
     let refused = [ErrorCode::KeyInvalid, ErrorCode::QuorumInvalid, ErrorCode::KeyspaceUnknown];
     let [key, quorum, keyspace] = refused.map(Some);
     assert_eq!(codes, [None, None, key, quorum, None, None, keyspace]);
-    // What a write returns is a context for the next.
+    // The context that a write returns can be used for the next write.
     let context = outcomes[1].as_ref().unwrap().context.clone();
     put_all(&cluster, 2, vec![PutRequest { context, ..put("old", "v2") }])[0].as_ref().unwrap();
 
-    // Puts of one key are made in their order.
+    // Puts of the same key are applied in order.
     let a = found(get_all(&cluster, 1, &["a".into()])).remove(0).unwrap();
     assert_eq!(values(a), ["2"]);
 
@@ -122,13 +123,13 @@ fn a_batch_is_whole_on_a_node_that_was_away() {
     cluster.wait_until_up(0, &["n1", "n2", "n3"]);
     for key in [&keys[0], &keys[599]] {
         let copy = || cluster.copy(0, "n3", key.as_bytes());
-        eventually("the node to have it", || copy().present.then_some(()));
+        eventually("the write to reach the restarted node", || copy().present.then_some(()));
     }
     let read = found(get_all(&cluster, 2, &keys));
     assert!(read.into_iter().all(|it| values(it.unwrap()) == ["v"]));
 }
 
-/// Of five nodes none has a copy of every key: it has others make the rest.
+/// With five nodes, no node is a replica of every key, so part of each batch is forwarded.
 #[test]
 fn a_batch_is_put_and_read_alike_whichever_node_is_asked() {
     let cluster = Cluster::start(5);
@@ -146,7 +147,7 @@ fn a_batch_is_put_and_read_alike_whichever_node_is_asked() {
         assert!(read.len() == keys.len());
         assert!(read.into_iter().all(|it| values(it.unwrap()) == [value.as_str()]));
     }
-    // What the node says that makes it is what the client hears, for that key alone.
+    // An error from the forwarding target is relayed to the client for that key only.
     let full = vec![put("full", "v"); 128];
     assert!(put_all(&cluster, 0, full).iter().all(Result::is_ok));
     for via in 0..5 {
@@ -156,7 +157,8 @@ fn a_batch_is_put_and_read_alike_whichever_node_is_asked() {
     }
 }
 
-/// The others give up a node that has been silent for 3 seconds, and say so. No batch waits for that.
+/// Runs `batch` while one node is paused, and asserts that it completes before peers drop the link
+/// to that node after 3 seconds of silence.
 fn while_one_is_frozen(nodes: usize, batch: impl Fn(&Cluster, usize, &[String])) {
     let cluster = Cluster::start(nodes);
     let names: Vec<String> = (1..=nodes).map(|number| format!("n{number}")).collect();
@@ -173,7 +175,7 @@ fn while_one_is_frozen(nodes: usize, batch: impl Fn(&Cluster, usize, &[String]))
         batch(&cluster, via, &keys);
         let after = given_up();
         cluster.nodes[nodes - 1].signal(Signal::CONT);
-        assert_eq!(after, before, "the batch waited for the frozen node, by way of n{}", via + 1);
+        assert_eq!(after, before, "the batch through n{} waited for the paused node", via + 1);
     }
 }
 
@@ -198,7 +200,8 @@ fn a_batch_of_puts_that_reads_first_does_not_wait_for_a_frozen_node() {
     }
 }
 
-/// Those that a frozen node was given are made by another, and by that one too when it goes on: one write each.
+/// Puts that were forwarded to a paused node are retried on another replica, and applied again when
+/// the paused node resumes. Each must still count as one write.
 #[test(long)]
 fn what_was_forwarded_to_a_node_that_hangs_or_dies_is_written_once() {
     let mut cluster = Cluster::start(5);
@@ -208,7 +211,7 @@ fn what_was_forwarded_to_a_node_that_hangs_or_dies_is_written_once() {
     );
     let pass = |more| {
         let enough = load.begun() + more;
-        eventually("the load to go on", || (load.begun() >= enough).then_some(()));
+        eventually("the load to make progress", || (load.begun() >= enough).then_some(()));
     };
     for victim in 0..3 {
         pass(300);
@@ -229,7 +232,7 @@ fn what_was_forwarded_to_a_node_that_hangs_or_dies_is_written_once() {
     assert!(["get", "put"].iter().all(|kind| summary.of_kind(kind).ok > 100), "{summary}");
 }
 
-/// One node after the other.
+/// Kills and restarts the nodes one at a time.
 #[test]
 fn nothing_that_was_acknowledged_in_a_batch_is_lost_when_nodes_are_killed() {
     let mut cluster = Cluster::start(3);
@@ -246,7 +249,7 @@ fn nothing_that_was_acknowledged_in_a_batch_is_lost_when_nodes_are_killed() {
     );
     let pass = |more| {
         let enough = load.begun() + more;
-        eventually("the load to go on", || (load.begun() >= enough).then_some(()));
+        eventually("the load to make progress", || (load.begun() >= enough).then_some(()));
     };
     for victim in 0..3 {
         pass(300);

@@ -1,4 +1,4 @@
-//! `kvctl bench`.
+//! Tests for `kvctl bench`.
 
 use tests::process::{Cluster, ok};
 use tests::topology::json;

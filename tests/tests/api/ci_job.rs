@@ -18,5 +18,5 @@ fn a_job_runs_without_a_terminal_from_blank_nodes_to_a_dump_that_is_the_same() {
     let said = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{}:\n{said}", output.status);
     assert!(output.stdout.ends_with(b"done\n"));
-    assert!(!said.contains('\x1b'), "no colour where there is no terminal: {said}");
+    assert!(!said.contains('\x1b'), "output must not be coloured without a terminal: {said}");
 }

@@ -1,4 +1,4 @@
-//! Keyspaces that compress: real clusters, and the bytes on their disks.
+//! Compressed keyspaces on real clusters, including the bytes stored on disk.
 
 use prost::Message;
 use proto::error::detail;
@@ -9,10 +9,10 @@ use std::path::Path;
 use tests::process::{Cluster, ok, text};
 use tests::{eventually, random_bytes};
 
-/// A keyspace for each setting, and what its compressed values say they are compressed by.
+/// One keyspace per compression setting, with the codec ID that its compressed values carry.
 const KEYSPACES: [(&str, Option<u8>); 3] = [("off", None), ("lz4", Some(1)), ("zstd", Some(2))];
 
-/// Three nodes and the keyspaces.
+/// Starts three nodes and creates the keyspaces.
 fn start() -> Cluster {
     let cluster = Cluster::start(3);
     for (codec, _) in KEYSPACES {
@@ -21,17 +21,17 @@ fn start() -> Cluster {
     cluster
 }
 
-/// A value, and the request that put it, by which it is found among a file's bytes.
+/// A test value and its request ID, which is used to locate the value in a data file.
 struct Stored {
     keyspace: &'static str,
     key: String,
     value: Vec<u8>,
     request: Vec<u8>,
-    /// What it should be compressed by.
+    /// The expected codec ID, or `None` if the value should be stored uncompressed.
     codec: Option<u8>,
 }
 
-/// Puts values of all kinds through every node in turn, on every replica's disk.
+/// Writes several kinds of value to all replicas, rotating through the nodes.
 fn fill(cluster: &Cluster) -> Vec<Stored> {
     let sentence = b"to be compressed or not to be, that is the question; ";
     let words = |length| sentence.iter().copied().cycle().take(length).collect::<Vec<u8>>();
@@ -64,7 +64,7 @@ fn fill(cluster: &Cluster) -> Vec<Stored> {
     all
 }
 
-/// What node `via` shows of a key.
+/// Reads a value through node `via`.
 fn get(cluster: &Cluster, via: usize, stored: &Stored) -> Vec<u8> {
     let (keyspace, key) = (stored.keyspace.into(), stored.key.clone().into());
     let request = GetRequest { keyspace, key, ..Default::default() };
@@ -74,8 +74,9 @@ fn get(cluster: &Cluster, via: usize, stored: &Stored) -> Vec<u8> {
     reply.siblings[0].value.to_vec()
 }
 
-/// Where the stored bytes of a value are in `file`, what compresses them, and how many they are;
-/// see docs/storage-format.md. The database has the request of a large value too, but not its length.
+/// Returns the offset, codec and stored length of each copy of a value in `file`; see
+/// docs/storage-format.md. The database also contains the request ID of a large value, but not its
+/// length.
 fn places(file: &[u8], stored: &Stored) -> Vec<(usize, u8, usize)> {
     let u32_at = |at: usize| {
         let bytes = file.get(at..at + 4).map_or([0; 4], |bytes| bytes.try_into().unwrap());
@@ -91,7 +92,7 @@ fn places(file: &[u8], stored: &Stored) -> Vec<(usize, u8, usize)> {
     found.map(place).collect()
 }
 
-/// The files of a store that records are in.
+/// Returns the store's files that contain records.
 fn files(dir: &Path) -> Vec<std::path::PathBuf> {
     let files = std::fs::read_dir(dir.join("store")).unwrap().map(|entry| entry.unwrap().path());
     let has_records = |path: &std::path::PathBuf| {
@@ -133,7 +134,7 @@ fn values_come_back_as_they_were_put_and_take_less_room() {
         .collect();
     for stored in &all {
         let places = places(&store, stored);
-        assert!(!places.is_empty(), "{} is not on n2's disk", stored.key);
+        assert!(!places.is_empty(), "{} is missing from n2's data files", stored.key);
         for (at, codec, length) in places {
             let as_it_was = length == stored.value.len() && store[at..][..length] == stored.value;
             assert_eq!(as_it_was, stored.codec.is_none(), "{}", stored.key);
@@ -142,7 +143,7 @@ fn values_come_back_as_they_were_put_and_take_less_room() {
         }
     }
 
-    // And what a log says after a crash.
+    // Values also survive WAL replay after a crash.
     cluster.nodes[1].start();
     cluster.nodes[2].kill();
     cluster.nodes[2].start();
@@ -175,7 +176,7 @@ fn a_bit_flipped_in_a_compressed_value_is_never_served_and_a_scrub_heals_it() {
         assert!(get(&cluster, 1, stored) == stored.value, "{}", stored.key);
     }
     ok(cluster.kvctl_via(0, &["scrub", "start"]));
-    eventually("the scrubs to end, with all that is bad healed", || {
+    eventually("the scrubs to finish and repair all corrupt records", || {
         let status = ok(cluster.kvctl_via(0, &["scrub", "status", "-o", "json"]));
         let status: serde_json::Value = serde_json::from_slice(&status).unwrap();
         let nodes = status["data"].as_array().unwrap();
@@ -188,7 +189,7 @@ fn a_bit_flipped_in_a_compressed_value_is_never_served_and_a_scrub_heals_it() {
         })
     });
     for stored in &all {
-        eventually("n2's copy to be as n1's", || {
+        eventually("n2's copy to match n1's", || {
             let [one, two] = ["n1", "n2"]
                 .map(|on| cluster.copy_in(stored.keyspace, 0, on, stored.key.as_bytes()));
             (two.present && one.digest == two.digest).then_some(())
@@ -226,7 +227,7 @@ fn replies_are_bounded_by_what_they_show_not_by_what_is_stored() {
     loop {
         let scan = ScanRequest { keyspace: "zstd".into(), cursor: next, ..Default::default() };
         let page = cluster.block_on(async { client.kv().scan(scan).await }).unwrap().into_inner();
-        // Clients take 4 MiB unless they are told otherwise.
+        // gRPC clients accept at most 4 MiB by default.
         let bytes = page.encoded_len();
         assert!(bytes < 4 << 20 || page.items.len() == 1, "a page of {bytes} bytes");
         keys += page.items.len();

@@ -1,4 +1,4 @@
-//! `kvctl debug bundle`.
+//! Tests for `kvctl debug bundle`.
 
 use serde_json::Value;
 use std::fs;

@@ -1,4 +1,4 @@
-//! Values that expire: real processes.
+//! TTLs and expiry on real clusters.
 
 use proto::v1::{GetClusterRequest, PutRequest};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -7,7 +7,7 @@ use tests::http::ask;
 use tests::net;
 use tests::process::{Cluster, ok, run, text};
 
-/// Compares often, and takes away soon what all say is over.
+/// Settings for frequent anti-entropy rounds and prompt collection of expired values.
 const SETTINGS: [(&str, &str); 2] = [("KVD_REPAIR_EVERY", "1s"), ("KVD_GC_AFTER", "1s")];
 
 fn start() -> Cluster {
@@ -30,7 +30,7 @@ fn records(cluster: &Cluster) -> Option<u64> {
 fn what_an_expired_value_replaced_does_not_come_back_through_a_node_that_was_away() {
     let mut cluster = start();
     ok(cluster.kvctl(&["put", "session", "old"]));
-    eventually("all to have the old value", || (records(&cluster)? == 3).then_some(()));
+    eventually("all replicas to store the old value", || (records(&cluster)? == 3).then_some(()));
     cluster.nodes[2].kill();
     ok(cluster.kvctl(&["put", "session", "new", "--ttl", "2s"]));
     assert_eq!(text(&ok(cluster.kvctl(&["get", "session"]))), "new");
@@ -39,8 +39,8 @@ fn what_an_expired_value_replaced_does_not_come_back_through_a_node_that_was_awa
     eventually("the new value to expire", || gone(&cluster, 0));
     cluster.nodes[2].start();
     (0..3).for_each(|via| cluster.wait_until_up(via, &["n1", "n2", "n3"]));
-    eventually("the old value to go from who was away", || gone(&cluster, 2));
-    eventually("nothing to be left on any disk", || {
+    eventually("the restarted node to drop the old value", || gone(&cluster, 2));
+    eventually("all records to be collected", || {
         ok(cluster.kvctl(&["gc", "run"]));
         (records(&cluster)? == 0).then_some(())
     });
@@ -54,7 +54,7 @@ fn what_is_dumped_and_loaded_expires_when_it_would_have() {
     ok(cluster.kvctl(&["put", "short", "v", "--ttl", "2s"]));
     let dump = ok(cluster.kvctl(&["dump"]));
     assert_eq!(text(&dump).matches("expires_at_ms").count(), 2, "{}", text(&dump));
-    eventually("one of them to expire", || {
+    eventually("the short-lived value to expire", || {
         (exit_of_get(&cluster, 0, "short") == Some(3)).then_some(())
     });
     ok(cluster.kvctl(&["keyspaces", "create", "copy"]));
@@ -125,7 +125,7 @@ fn with_a_longest_ttl_what_expired_goes_at_any_rate_though_a_node_is_away() {
     let table = format!("key,value\n{rows}");
     let load = ["load", "-", "-k", "sessions", "--key", "key", "--value", "value"];
     ok(cluster.kvctl(&load).stdin(table.as_bytes()));
-    eventually("the two that are up to have none left", || {
+    eventually("both live nodes to remove all expired records", || {
         let client = cluster.client(0);
         let view = cluster
             .block_on(async { client.admin().get_cluster(GetClusterRequest::default()).await });
@@ -158,7 +158,8 @@ fn an_earlier_expired_value_does_not_take_a_later_delete_with_it() {
     eventually("the values to expire", || {
         (ask(&address, ("GET", "/v1/kv/s/marker"), &[], b"").status == 404).then_some(())
     });
-    // It exits 12 while a layout change is open or a node is not yet connected.
+    // `gc run` exits with 12 while a layout transition is in progress or a node is not yet
+    // connected.
     let run_gc =
         |cluster: &Cluster| run(cluster.kvctl(&["gc", "run"])).status.success().then_some(());
     eventually("a checkpoint of the expiry index", || run_gc(&cluster));
@@ -175,13 +176,14 @@ fn an_earlier_expired_value_does_not_take_a_later_delete_with_it() {
     for node in ["n1", "n2"] {
         let copy = |key: &str| cluster.copy_in("s", 0, node, key.as_bytes());
         eventually("the marker to be removed", || (!copy("marker").present).then_some(()));
-        // n3 missed the deletes, so nothing but these tombstones keeps its values from coming back.
+        // n3 missed the deletes, so only these tombstones prevent its values from being
+        // resurrected.
         let has_tombstone = |key| copy(key).copies.iter().any(|it| it.tombstone);
         assert_eq!(["replaced", "sibling"].map(has_tombstone), [true, true], "{node}");
     }
 
     cluster.nodes[2].start();
-    eventually("the tombstones to be reaped", || {
+    eventually("the tombstones to be collected", || {
         run_gc(&cluster)?;
         (records(&cluster)? == 0).then_some(())
     });
@@ -221,12 +223,13 @@ fn an_isolated_replica_keeps_an_overwrite_while_the_others_extend_the_old_value(
                 let context = read.header("kvd-context");
                 let headers = [("kvd-context", context), ("kvd-ttl", "1s")];
                 assert_eq!(ask(n3, ("PUT", "/v1/kv/s/replaced?w=1"), &headers, b"new").status, 204);
-                // The marker has one replica and expires last, so it is removed when n3 could have
-                // removed the other two keys without asking.
+                // The marker has one replica and expires last. Once it is removed, n3 has had the
+                // opportunity to remove the other two keys unilaterally.
                 let path = format!("marks/{marker}");
                 assert_eq!(status(&cluster, 2, ("PUT", &path), "4s", b"v"), 204);
                 eventually("n3 to remove the marker", || {
-                    // This fails for lack of the other members, after it has updated the expiry index.
+                    // The command updates the expiry index, and then fails because the other
+                    // members are unreachable.
                     run(cluster.kvctl_via(2, &["gc", "run", "--node", "n3"]));
                     (!stored_on_n3("marks", &marker).present).then_some(())
                 });
@@ -255,7 +258,7 @@ fn an_isolated_replica_keeps_an_overwrite_while_the_others_extend_the_old_value(
             };
             Some((get("replaced")?, get("extended")?))
         });
-        assert_eq!(replaced.0, 404, "the replaced value is back: {}", replaced.1);
+        assert_eq!(replaced.0, 404, "the replaced value was resurrected: {}", replaced.1);
         assert_eq!(extended, (200, "old".to_owned()));
         eventually("every record to be removed", || (records(&cluster)? == 0).then_some(()));
     });
@@ -302,7 +305,7 @@ fn a_touch_neither_rewrites_nor_resends_a_large_value() {
         (0..3).for_each(|via| cluster.wait_until_up(via, &["n1", "n2", "n3"]));
         for key in ["k", "missed"] {
             let copy = |node| cluster.copy_in("default", 0, node, key.as_bytes());
-            eventually("n3 to have the touch", || {
+            eventually("the touch to reach n3", || {
                 let path = format!("default/{key}");
                 assert_eq!(status(&cluster, 0, ("PATCH", &path), "3h", b""), 204);
                 (copy("n3").digest == copy("n1").digest).then_some(())

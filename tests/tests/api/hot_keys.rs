@@ -10,7 +10,7 @@ use tests::eventually;
 use tests::process::{Cluster, ok, run, text};
 use tests::topology::json;
 
-/// Most of them of one group.
+/// Returns the test keys, most of which belong to one key group.
 fn keys() -> Vec<Bytes> {
     let key = |i| if i % 4 == 0 { format!("user{i}/x") } else { format!("ann/{i}") };
     (0..200).map(|i| key(i).into()).collect()
@@ -33,7 +33,7 @@ async fn read_until(client: &Client, is_over: &AtomicBool) {
     }
 }
 
-/// Runs `look` while clients read.
+/// Runs `check` while clients read the test keys.
 fn under_load(cluster: &Cluster, look: impl FnOnce()) {
     let (is_over, dial, address) =
         (AtomicBool::new(false), cluster.dial(), [cluster.nodes[0].address.clone()]);
@@ -52,7 +52,7 @@ fn under_load(cluster: &Cluster, look: impl FnOnce()) {
     });
 }
 
-/// Also if the test fails.
+/// Stops the clients when dropped, even if the test panics.
 struct Stops<'a>(&'a AtomicBool);
 
 impl Drop for Stops<'_> {
@@ -64,7 +64,7 @@ impl Drop for Stops<'_> {
 #[test]
 fn a_group_that_takes_most_requests_is_first_on_each_of_its_nodes() {
     let cluster = Cluster::start(3);
-    let nothing = eventually("everybody to tell", || {
+    let nothing = eventually("every node to report its hot keys", || {
         let hot = run(cluster.kvctl(&["hot", "-o", "json"]));
         hot.status.success().then(|| json(&hot.stdout))
     });
@@ -86,7 +86,7 @@ fn a_group_that_takes_most_requests_is_first_on_each_of_its_nodes() {
 #[test(needs(TASKSET))]
 fn a_node_that_is_busy_with_one_group_is_warned_of() {
     let cluster = Cluster::start(1);
-    // One processor, so that a single client keeps it busy.
+    // Pin the node to one CPU, so that a single client saturates it.
     let pid = cluster.nodes[0].pid().to_string();
     let pinned = Command::new("taskset").args(["-acp", "0", &pid]).output().unwrap();
     assert!(pinned.status.success(), "{}", text(&pinned.stderr));
@@ -98,5 +98,5 @@ fn a_node_that_is_busy_with_one_group_is_warned_of() {
         eventually("a warning", || is_told().then_some(()));
         assert_eq!(verdict()["next"], "kvctl hot");
     });
-    eventually("it to pass", || (!is_told()).then_some(()));
+    eventually("the warning to clear", || (!is_told()).then_some(()));
 }

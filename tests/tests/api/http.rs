@@ -1,4 +1,4 @@
-//! HTTP on real processes: what applications do with it, and what is refused.
+//! The HTTP API on real clusters: typical use and invalid requests.
 
 use proto::tls::{certificates, client_config, key_for, roots};
 use rustix::process::Signal;
@@ -10,7 +10,7 @@ use tests::eventually;
 use tests::http::{Answer, ask, ask_by, connect, say};
 use tests::process::{Cluster, Node, client_files, ok};
 
-/// Asks, and holds the answer to the description that the node serves.
+/// Sends a request, and checks the response against the OpenAPI description.
 fn http(node: &Node, method: &str, path: &str, headers: &[(&str, &str)], body: &[u8]) -> Answer {
     let answer = ask(&node.address, (method, path), headers, body);
     let contract: Value =
@@ -48,7 +48,7 @@ fn put(node: &Node, path: &str, headers: &[(&str, &str)], value: &[u8]) -> Answe
 #[test]
 fn an_application_does_everything_over_http() {
     let cluster = Cluster::start(3);
-    let [a, b, c] = &cluster.nodes[..] else { panic!("three") };
+    let [a, b, c] = &cluster.nodes[..] else { panic!("expected three nodes") };
     let path = "/v1/kv/default/user%2F1";
     let absent = get(a, path);
     assert_eq!((absent.status, &absent.json()["code"]), (404, &json!("NOT_FOUND")));
@@ -56,18 +56,18 @@ fn an_application_does_everything_over_http() {
     put(a, path, &[], &value);
     let found = get(b, path);
     assert_eq!((found.status, found.body == value), (200, true));
-    assert_eq!(ok(cluster.kvctl(&["get", "user/1"])), value, "gRPC shows the same");
+    assert_eq!(ok(cluster.kvctl(&["get", "user/1"])), value, "gRPC returns the same value");
     let head = http(c, "HEAD", path, &[], b"");
     assert_eq!((head.status, head.body.len()), (200, 0));
     assert_eq!(head.header("content-length"), "100000");
 
-    // Without a context each put replaces what is there, by whichever node.
+    // A put without a context replaces the current value, whichever node receives it.
     for (number, node) in [a, b, c, a].into_iter().enumerate() {
         put(node, path, &[], format!("v{number}").as_bytes());
     }
     assert_eq!(get(b, path).body, b"v3");
 
-    // With one it replaces what its reader saw, and nothing else.
+    // A put with a context replaces only the values that the context covers.
     let seen = get(a, path).header("kvd-context").to_owned();
     put(b, path, &[("Kvd-Context", &seen)], b"one");
     let beside = put(c, path, &[("kvd-context", &seen)], b"other");
@@ -86,7 +86,7 @@ fn an_application_does_everything_over_http() {
 #[test]
 fn many_keys_are_put_and_read_in_one_request_each_with_its_outcome() {
     let cluster = Cluster::start(3);
-    let [a, b, _] = &cluster.nodes[..] else { panic!("three") };
+    let [a, b, _] = &cluster.nodes[..] else { panic!("expected three nodes") };
     let post = |node, body: &str| http(node, "POST", "/v1/kv/default", &[], body.as_bytes());
     let lines = |answer: Answer| -> Vec<Value> {
         assert_eq!(answer.status, 200, "{answer:?}");
@@ -103,7 +103,7 @@ fn many_keys_are_put_and_read_in_one_request_each_with_its_outcome() {
     assert_eq!(said[2]["error"]["code"], "KEY_INVALID");
     assert_eq!(said[3]["values"][0]["value"], "Ann", "a get sees the puts before it");
     assert_eq!(said[4]["values"], json!([]));
-    // Without a context each replaces what a get would show.
+    // A put without a context replaces the values that a get would return.
     lines(post(b, "{\"key\":\"u/1\",\"value\":\"Anna\"}{\"key\":\"u/2\",\"value\":\"Bobby\"}"));
     for (key, value) in [("u/1", "Anna"), ("u/2", "Bobby")] {
         assert_eq!(get(a, &format!("/v1/kv/default/{key}")).body, value.as_bytes());
@@ -164,7 +164,7 @@ fn a_put_without_a_context_replaces_what_can_be_reached() {
     assert_eq!((refused.status, &refused.json()["outcome"]), (503, &json!("not_applied")));
     cluster.nodes[1].start();
     cluster.nodes[2].start();
-    eventually("all to be back", || {
+    eventually("all replicas to respond", || {
         let all = get(&cluster.nodes[1], &format!("{path}?r=3"));
         (all.status == 200 && all.body == b"2").then_some(())
     });
@@ -178,7 +178,8 @@ fn an_outcome_that_is_not_known_comes_with_what_makes_a_retry_the_same_write() {
     for node in &cluster.nodes[1..] {
         node.signal(Signal::STOP);
     }
-    // One replica takes it and two are silent; of what is to be replaced one has to have been read.
+    // One replica accepts the write and two are paused. The context comes from a read of that one
+    // replica.
     let seen = get(&cluster.nodes[0], &format!("{path}?r=1"));
     let headers = [("kvd-context", seen.header("kvd-context"))];
     let asked = format!("{path}?timeout=1s&w=3&strict=true");
@@ -189,7 +190,7 @@ fn an_outcome_that_is_not_known_comes_with_what_makes_a_retry_the_same_write() {
     assert_eq!((doubtful.status, &doubtful.json()["outcome"]), (504, &json!("unknown")));
     let headers = ["kvd-context", "kvd-request-id"].map(|name| (name, doubtful.header(name)));
     assert_eq!(headers[1].1.len(), 32);
-    eventually("the retry", || {
+    eventually("the retry to succeed", || {
         let answer = http(&cluster.nodes[1], "PUT", path, &headers, b"new");
         (answer.status == 204).then_some(())
     });
@@ -240,7 +241,7 @@ fn what_is_wrong_is_refused_in_words_and_stores_nothing() {
     cut_off.write_all(format!("{head}content-length: 10\r\n\r\nhalf").as_bytes()).unwrap();
     cut_off.shutdown(std::net::Shutdown::Write).unwrap();
     drop(cut_off);
-    // It is not asked for what will be refused.
+    // The node rejects an oversized body without sending 100 Continue.
     let waits = format!("{head}expect: 100-continue\r\ncontent-length: 999999999\r\n\r\n");
     assert_eq!(raw(waits.as_bytes()), 413);
     assert_eq!(get(node, "/v1/kv/default/k").status, 404, "nothing was stored");
@@ -286,7 +287,7 @@ fn http_is_spoken_over_tls_too_and_certificates_say_who_may_what() {
     assert_eq!(ask_as(true, "GET", "/v1/kv/default/k"), 200);
     assert_eq!(ask_as(false, "GET", "/v1/kv/default/k"), 403);
     assert_eq!(ask_as(false, "PUT", "/v1/kv/unknown/k"), 403, "a 404 would list the keyspaces");
-    assert_eq!(ask_as(false, "GET", "/readyz"), 200, "probes show no certificate");
+    assert_eq!(ask_as(false, "GET", "/readyz"), 200, "probes need no client certificate");
 }
 
 /// Sends a request under `/v1/kv/` to the first node.

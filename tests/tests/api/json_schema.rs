@@ -8,8 +8,8 @@ use tests::json_schema::violations;
 use tests::process::{Cluster, Node, binary, ok, run, text};
 use tests::topology::json;
 
-/// Commands in the order in which they have something to say, `EXIT` before those that do not end
-/// with 0. `$n4` and `$n5` are the addresses of blank nodes.
+/// The commands to run, ordered so that each has something to print. A leading number is the
+/// expected non-zero exit code. `$n4` and `$n5` are the addresses of blank nodes.
 const COMMANDS: &str = "
     version
     schema
@@ -116,8 +116,9 @@ const WANTED: &str = "
     name = 'short'
 ";
 
-/// What `kvctl schema` says of a command or document, closed: a field that it does not name is a
-/// mistake here, though a later release may add one.
+/// Returns the schema that `kvctl schema` prints for a command or document, with additional
+/// properties forbidden. Later releases may add fields, but an undeclared field in this release is
+/// a bug.
 fn schema(cluster: &Cluster, name: &str) -> Value {
     let words: Vec<&str> = ["schema"].into_iter().chain(name.split(' ')).collect();
     let mut schema = json(&ok(cluster.kvctl(&words)));
@@ -138,7 +139,8 @@ fn close(schema: &mut Value) {
     }
 }
 
-/// Holds all documents of an output against a schema, and gives how many there are.
+/// Validates every JSON document in the output against a schema, and returns the number of
+/// documents.
 fn check(schema: &Value, printed: &[u8], what: &str) -> usize {
     let documents = serde_json::Deserializer::from_slice(printed).into_iter::<Value>();
     let check = |document: Result<Value, _>| {
@@ -149,7 +151,7 @@ fn check(schema: &Value, printed: &[u8], what: &str) -> usize {
     documents.map(check).count()
 }
 
-/// Every command that prints JSON.
+/// Returns the names of all commands that print JSON.
 fn commands(cluster: &Cluster) -> BTreeSet<String> {
     let listed = json(&ok(cluster.kvctl(&["schema", "-o", "json"])));
     let documents = listed["data"].as_array().unwrap();
@@ -198,7 +200,7 @@ fn every_command_prints_what_its_schema_says() {
         untried.remove(name);
     }
     untried.remove("edit"); // see the next test
-    assert!(untried.is_empty(), "not tried: {untried:?}");
+    assert!(untried.is_empty(), "commands not tested: {untried:?}");
 }
 
 #[test(needs(SCRIPT))]

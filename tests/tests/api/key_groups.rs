@@ -9,7 +9,7 @@ use tests::topology::json;
 
 const CREATE: [&str; 7] = ["keyspaces", "create", "events", "--group-by", "/", "--mode", "strict"];
 
-/// Rows for `kvctl load`: `key,value`.
+/// Writes the keys with `kvctl load`, all with the same value.
 fn load(cluster: &Cluster, via: usize, keys: impl Iterator<Item = String>, value: &str) {
     let rows: String = keys.map(|key| format!("{key},{value}\n")).collect();
     let table = format!("key,value\n{rows}");
@@ -50,7 +50,7 @@ fn keys_of_a_group_are_listed_in_order_whatever_part_of_it_is_asked_for() {
     assert_eq!(ls(&cluster, 0, &[]).len(), 3005, "all groups");
     assert_eq!(ls(&cluster, 0, &["ann"]).len(), 3002, "several groups");
 
-    // Page by page over HTTP, downwards.
+    // List the group over HTTP, page by page in reverse order.
     let (mut found, mut after) = (Vec::new(), String::new());
     loop {
         let query = format!("prefix=ann/0&reverse=true&keys_only=true&limit=700&after={after}");
@@ -65,7 +65,7 @@ fn keys_of_a_group_are_listed_in_order_whatever_part_of_it_is_asked_for() {
     }
     assert_eq!(found, names((0..3000).rev()));
 
-    // What was deleted is not there, whoever is asked.
+    // A deleted key is not listed by any node.
     ok(cluster.kvctl(&["delete", "-k", "events", "ann/00011"]));
     (0..3).for_each(|via| {
         assert_eq!(
@@ -107,14 +107,14 @@ fn http_status(cluster: &Cluster, query: &str) -> u16 {
 #[test]
 fn a_listing_never_misses_what_was_acknowledged_while_replicas_were_away() {
     let mut cluster = Cluster::start_with(3, |node| {
-        node.env.push(("KVD_REPAIR_EVERY", "1h".to_owned())); // reads have to see to it
+        node.env.push(("KVD_REPAIR_EVERY", "1h".to_owned())); // so that only reads can reconcile the replicas
     });
     ok(cluster.kvctl(&CREATE));
     load(&cluster, 0, names(0..50).into_iter(), "old");
     cluster.nodes[2].kill();
     load(&cluster, 0, names(40..60).into_iter(), "new");
     ok(cluster.kvctl(&["delete", "-k", "events", "ann/00000"]));
-    // With one of those who have it away, the other and the one that was away have to do.
+    // Stop one up-to-date replica, so that the quorum consists of the other one and the stale one.
     cluster.nodes[2].start();
     cluster.wait_until_up(2, &["n1", "n2", "n3"]);
     cluster.nodes[0].kill();
@@ -198,7 +198,7 @@ fn small_pages_find_the_live_keys_among_many_expired_ones() {
     }
 }
 
-/// The request to the frozen replica times out before the failure detector suspects it.
+/// The request to the paused replica times out before the failure detector suspects it.
 #[test]
 fn a_group_listing_replaces_a_frozen_replica_with_another() {
     let cluster = Cluster::start(3);

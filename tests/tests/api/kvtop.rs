@@ -1,4 +1,4 @@
-//! kvtop as somebody has it open in a terminal, beside a real cluster that fails and grows.
+//! Runs kvtop in a real terminal against a cluster whose nodes fail and join.
 
 use rustix::process::{Pid, Signal, kill_process};
 use std::path::{Path, PathBuf};
@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 use tests::eventually;
 use tests::process::{Cluster, binary, ok, run, text};
 
-/// A terminal of its own, with kvtop between two looks at its settings.
+/// A private tmux terminal that runs kvtop, and records the terminal settings before and after.
 struct Terminal {
     socket: PathBuf,
     dir: PathBuf,
 }
 
 impl Terminal {
-    /// Nothing but kvtop's arguments leads it anywhere.
+    /// Starts kvtop with a clean environment, so that only `args` configure it.
     fn start(dir: &Path, args: &str) -> Self {
         let terminal = Self { socket: dir.join("tmux"), dir: dir.to_owned() };
         let (at, program) = (dir.display(), binary("kvtop"));
@@ -43,7 +43,7 @@ impl Terminal {
         self.tmux(&["capture-pane", "-p"])
     }
 
-    /// Types text as it stands.
+    /// Types literal text.
     fn types(&self, keys: &str) {
         self.tmux(&["send-keys", "-l", keys]);
     }
@@ -53,17 +53,17 @@ impl Terminal {
         self.tmux(&[&["send-keys"], keys].concat());
     }
 
-    /// Waits until `words` are all on screen; how long that took.
+    /// Waits until all of `words` are on the screen, and returns the elapsed time.
     fn shows(&self, words: &[&str]) -> Duration {
         let begun = Instant::now();
-        eventually(&format!("{words:?} on screen, which has\n{}", self.screen()), || {
+        eventually(&format!("{words:?} to appear on this screen:\n{}", self.screen()), || {
             let screen = self.screen();
             words.iter().all(|word| screen.contains(word)).then_some(())
         });
         begun.elapsed()
     }
 
-    /// The terminal's settings are as they were.
+    /// Asserts that the terminal settings were restored.
     fn is_given_back(&self) {
         let after = eventually("stty after kvtop", || {
             let after = std::fs::read_to_string(self.dir.join("after")).ok()?;
@@ -75,7 +75,7 @@ impl Terminal {
 
 impl Drop for Terminal {
     fn drop(&mut self) {
-        // Only the server behind this socket.
+        // This kills only the tmux server on this test's socket.
         let _ = Command::new("tmux").arg("-S").arg(&self.socket).arg("kill-server").output();
     }
 }
@@ -89,7 +89,7 @@ fn it_tells_what_happens_to_a_cluster_and_survives_it() {
 
     cluster.nodes[2].kill();
     let noticed = terminal.shows(&["n3 down"]);
-    // The promise is 5 s. A machine that stands still is no fault of anybody's.
+    // The documented limit is 5 s. The margin allows for machine stalls.
     assert!(noticed < Duration::from_secs(15), "{noticed:?}");
     for key in 0..20 {
         ok(cluster.kvctl(&["put", &format!("key-{key}"), "value"]));
@@ -118,7 +118,7 @@ fn it_tells_what_happens_to_a_cluster_and_survives_it() {
     terminal.is_given_back();
 }
 
-/// A node is added from within kvtop, through the plan it shows.
+/// Adds a node from within kvtop by confirming the plan that it shows.
 fn grows(cluster: &mut Cluster, terminal: &Terminal) {
     let new = cluster.more();
     let member = format!("{}={}", cluster.nodes[new].name, cluster.nodes[new].address);
@@ -130,9 +130,9 @@ fn grows(cluster: &mut Cluster, terminal: &Terminal) {
     terminal.shows(&[">Cancel", &format!("kvctl nodes add {member}"), "live copies never drop"]);
     let dry = run(cluster.kvctl(&["nodes", "add", &member, "--dry-run"]));
     let told = text(&dry.stdout);
-    let safety = told.lines().find(|line| line.contains("safety")).expect("a plan");
+    let safety = told.lines().find(|line| line.contains("safety")).expect("the plan has a safety line");
     let words = safety.trim().trim_start_matches("safety").trim();
-    assert!(terminal.screen().contains(words), "as kvctl says it: {words}");
+    assert!(terminal.screen().contains(words), "kvtop must show the same text as kvctl: {words}");
     terminal.presses(&["Tab", "Enter"]);
     terminal.shows(&["has begun"]);
     terminal.presses(&["Enter"]);
@@ -156,17 +156,17 @@ fn a_signal_gives_the_terminal_back_while_a_command_runs() {
     terminal.presses(&["Enter"]);
     terminal.shows(&["runs", "kvctl.status"]);
     let shell = terminal.tmux(&["display-message", "-p", "#{pane_pid}"]);
-    let kvtop = children(shell.trim()).pop().expect("it runs");
-    let kvctl = children(&kvtop).pop().expect("it runs too");
+    let kvtop = children(shell.trim()).pop().expect("kvtop is running");
+    let kvctl = children(&kvtop).pop().expect("kvctl is running");
     kill_process(Pid::from_raw(kvtop.parse().unwrap()).unwrap(), Signal::TERM).unwrap();
     terminal.shows(&["ended 143"]);
     terminal.is_given_back();
-    // One that has ended and that nobody has asked about has no command line any more.
+    // A zombie process has an empty command line.
     let line = std::fs::read(format!("/proc/{kvctl}/cmdline")).unwrap_or_default();
-    assert!(line.is_empty(), "the command has ended with it: {}", text(&line));
+    assert!(line.is_empty(), "kvctl must exit with kvtop: {}", text(&line));
 }
 
-/// Processes that any thread of a process has started.
+/// Returns the child processes of all threads of a process.
 fn children(pid: &str) -> Vec<String> {
     let threads = std::fs::read_dir(format!("/proc/{pid}/task")).unwrap();
     let started = threads.map(|thread| {

@@ -45,8 +45,8 @@ fn a_late_acknowledgement_of_a_batch_does_not_crash_the_coordinator() {
     }
 }
 
-/// One node is ten days ahead, one ten days behind. Nothing is tried again: what a client tried twice is
-/// as new as the clocks of both nodes say.
+/// One node's clock is ten days ahead and another's ten days behind. Retries are disabled, because
+/// the timestamp of a retried write depends on the clocks of both nodes.
 #[test(needs(PRELOAD))]
 fn the_last_acknowledged_put_wins_however_wrong_the_clocks_of_the_nodes_are() {
     let mut cluster = Cluster::start(3);
@@ -68,7 +68,7 @@ fn a_put_that_was_tried_twice_is_not_newer_than_what_came_after_it() {
     the_last_put_wins_while_nodes_are_killed(&mut cluster, 2);
 }
 
-/// One node after the other.
+/// Kills and restarts nodes one at a time under load, and checks the history.
 fn the_last_put_wins_while_nodes_are_killed(cluster: &mut Cluster, tries: u32) {
     let load = Load::start(
         &cluster.nodes,
@@ -84,7 +84,7 @@ fn the_last_put_wins_while_nodes_are_killed(cluster: &mut Cluster, tries: u32) {
     );
     let pass = |more| {
         let enough = load.begun() + more;
-        eventually("the load to go on", || (load.begun() >= enough).then_some(()));
+        eventually("the load to make progress", || (load.begun() >= enough).then_some(()));
     };
     for victim in [0, 1] {
         pass(400);

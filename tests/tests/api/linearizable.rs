@@ -25,7 +25,7 @@ fn start(nodes: usize) -> Cluster {
     cluster
 }
 
-/// Somebody who sends the same request until it is said what became of it, to one node after the other.
+/// A client that retries a request on one node after another until it gets a definite outcome.
 struct Insistent {
     dial: Dial,
     nodes: Vec<String>,
@@ -45,7 +45,7 @@ impl Insistent {
     ) -> Result<T, Status> {
         let (begun, mut was_sent) = (Instant::now(), false);
         loop {
-            assert!(begun.elapsed() < Duration::from_secs(60), "asked in vain");
+            assert!(begun.elapsed() < Duration::from_secs(60), "no definite outcome before the deadline");
             if self.client.is_none() {
                 let node = [self.nodes[self.at % self.nodes.len()].clone()];
                 let patience = Duration::from_secs(1);
@@ -63,7 +63,7 @@ impl Insistent {
     }
 }
 
-/// Of a client's request.
+/// Builds a request ID from a client ID and a sequence number.
 fn id(client: u64, number: u64) -> Vec<u8> {
     [client.to_be_bytes(), (number + 1).to_be_bytes()].concat()
 }
@@ -136,16 +136,16 @@ fn every_addition_counts_once_though_nodes_die() {
         });
         for (victim, after) in [(0, 200), (1, 500)] {
             let passed = || (done.load(Ordering::Relaxed) >= after).then_some(());
-            eventually("the count to go on", passed);
+            eventually("the increments to make progress", passed);
             cluster.nodes[victim].kill();
-            eventually("the count to go on", || {
+            eventually("the increments to make progress", || {
                 (done.load(Ordering::Relaxed) >= after + 50).then_some(())
             });
             cluster.nodes[victim].start();
             cluster.wait_until_up(2, &["n1", "n2", "n3"]);
         }
         let sums = counting.join().unwrap();
-        assert!(sums.iter().all(|sums| sums.is_sorted()), "each client saw it grow");
+        assert!(sums.iter().all(|sums| sums.is_sorted()), "each client must see increasing sums");
     });
     let total = text(&ok(cluster.kvctl(&["-k", "locks", "incr", "hits", "--by", "0"])));
     assert_eq!(total.trim(), (CLIENTS * EACH).to_string());
@@ -153,11 +153,12 @@ fn every_addition_counts_once_though_nodes_die() {
 
 const LISTS: u64 = 6;
 
-/// What somebody was told of a list: when it was asked for, when it was answered, and all that is in it.
+/// One observation of a list: the invocation time, the response time and the list's contents.
 type Told = (Duration, Duration, Vec<u8>);
 
-/// Everybody appends a name to a list, if that is unchanged, while the cluster goes through something. So whatever
-/// was read or put tells all that came before, and in which order.
+/// Runs clients that append to lists with compare-and-swap while `inject_faults` runs, and checks
+/// linearizability. Every value that is read or written reveals all earlier appends and their
+/// order.
 fn there_is_one_order(cluster: &mut Cluster, what_happens: impl FnOnce(&mut Cluster)) {
     let clients: Vec<_> = (0..LISTS as usize * 2).map(|who| Insistent::of(cluster, who)).collect();
     let is_over = AtomicBool::new(false);
@@ -224,9 +225,9 @@ fn judge(mut told: Vec<Told>) {
     }
     let longest = text(&told.last().unwrap().2);
     let names: Vec<&str> = longest.split_whitespace().collect();
-    assert_eq!(names.iter().collect::<BTreeSet<_>>().len(), names.len(), "one is there twice");
-    assert!(names.len() > 20, "too few to say anything: {longest}");
-    // Whoever asks after another was answered is told of all that this one was.
+    assert_eq!(names.iter().collect::<BTreeSet<_>>().len(), names.len(), "an append was applied twice");
+    assert!(names.len() > 20, "too few appends: {longest}");
+    // A request that starts after another has completed must observe at least the same appends.
     let (mut by_start, mut by_end): (Vec<_>, Vec<_>) =
         (told.iter().collect(), told.iter().collect());
     by_start.sort_by_key(|(asked, ..)| *asked);
@@ -236,11 +237,12 @@ fn judge(mut told: Vec<Told>) {
         while let Some((.., before)) = answered.next_if(|(_, answered, _)| answered < asked) {
             most = most.max(before.len());
         }
-        assert!(list.len() >= most, "somebody had been told of more than {}", text(list));
+        assert!(list.len() >= most, "stale read: an earlier response was longer than {}", text(list));
     }
 }
 
-/// Has `clients` do anything to `keys` keys while the cluster goes through something; says how many steps came of it.
+/// Runs `clients` clients with random operations on `keys` keys while `inject_faults` runs, and
+/// checks that each key is linearizable. Returns the number of operations.
 fn each_key_has_one_order(
     cluster: &mut Cluster,
     (clients, keys): (u64, usize),
@@ -269,10 +271,10 @@ fn each_key_has_one_order(
     steps.into_iter().for_each(|(key, step)| of_keys[key].push(step));
     for (key, steps) in of_keys.iter().enumerate() {
         let done = steps.iter().filter(|step: &&Step| step.answered.is_some()).count();
-        assert!(done > 30, "too few to say anything: {done}");
+        assert!(done > 30, "too few completed operations: {done}");
         if let Err(stuck) = one_order(steps) {
             panic!(
-                "seed {seed}, key {key}, {} steps: none of these can follow\n{stuck:#?}",
+                "seed {seed}, key {key}, {} steps: not linearizable at these steps\n{stuck:#?}",
                 steps.len()
             );
         }
@@ -294,9 +296,9 @@ fn whatever_is_done_to_a_key_happens_in_one_order() {
     });
 }
 
-/// `.ci/release` runs it.
+/// `.ci/release` runs this test.
 #[test]
-#[ignore = "takes a quarter of an hour; KVD_STEPS says how many steps it is to be instead of a million"]
+#[ignore = "takes 15 minutes; KVD_STEPS overrides the default of one million steps"]
 fn a_million_steps_have_one_order() {
     let wanted = std::env::var("KVD_STEPS").map_or(1_000_000, |steps| steps.parse().unwrap());
     let count = each_key_has_one_order(&mut start(3), (64, 4000), |cluster, done| {
@@ -322,12 +324,12 @@ fn a_million_steps_have_one_order() {
     eprintln!("{count} steps");
 }
 
-/// Some load, whatever comes of it.
+/// Lets the clients run briefly, whether or not their requests succeed.
 fn go_on() {
     std::thread::sleep(Duration::from_millis(700));
 }
 
-/// A node stands still for that long.
+/// Pauses a node briefly with SIGSTOP.
 fn hang(cluster: &Cluster, victim: usize) {
     cluster.nodes[victim].signal(Signal::STOP);
     go_on();
@@ -351,15 +353,15 @@ fn nodes_die_and_come_back() {
     });
 }
 
-/// Has a node that is down come back without its data, and waits until it votes again.
+/// Restarts a stopped node without its data, and waits until it counts toward read quorums again.
 fn lose_all(cluster: &mut Cluster, victim: usize) {
     let node = &mut cluster.nodes[victim];
     let told = node.log().len();
     std::fs::remove_dir_all(node.data_dir.join("store")).unwrap();
     node.start();
-    // By its own word: what others say may be of before.
+    // Check the node's own log, because the other nodes' view of it may be stale.
     let node = &cluster.nodes[victim];
-    eventually("it to vote again", || {
+    eventually("the node to count toward read quorums again", || {
         node.log()[told..].contains("gets count this node again").then_some(())
     });
     all_up(cluster);
@@ -373,7 +375,7 @@ fn a_node_loses_all_that_it_had_promised() {
             cluster.nodes[victim].kill();
             lose_all(cluster, victim);
             go_on();
-            cluster.nodes[next].kill(); // now its word is needed
+            cluster.nodes[next].kill(); // the recovered node is now needed for a majority
             go_on();
             cluster.nodes[next].start();
             all_up(cluster);
@@ -412,7 +414,7 @@ fn a_majority_that_may_live_on_elsewhere_is_not_replaced_unawares() {
     let refused = replace(&cluster, "data-loss,minority");
     assert_eq!(refused.status.code(), Some(8));
     assert!(text(&refused.stderr).contains("second-majority"), "{}", text(&refused.stderr));
-    // With two of three there is one majority, and no other.
+    // With two of three replicas up, no second majority can exist.
     cluster.nodes[2].start();
     cluster.wait_until_up(0, &["n1", "n3"]);
     let replaced = replace(&cluster, "data-loss");
@@ -451,7 +453,7 @@ fn a_lock_is_free_again_after_its_time_and_not_before() {
     assert_eq!((lock("ann"), lock("bob")), (Some(0), Some(4)));
     eventually("the lock to be free", || (lock("bob") == Some(0)).then_some(()));
     assert!(taken.elapsed() >= Duration::from_secs(2), "{:?}", taken.elapsed());
-    // Who holds it can keep it, and nobody else.
+    // Only the holder of the current context can renew the lock.
     let context = cluster.dir().join("context");
     let context = context.to_str().unwrap();
     ok(cluster.kvctl(&["-k", "locks", "get", "leader", "--context-out", context]));
@@ -459,7 +461,7 @@ fn a_lock_is_free_again_after_its_time_and_not_before() {
     let again = ["-k", "locks", "put", "leader", "bob", "--if-context", &from_file, "--ttl", "1m"];
     ok(cluster.kvctl(&again));
     let failed = run(cluster.kvctl(&again));
-    assert_eq!(failed.status.code(), Some(4), "it has changed since: {}", text(&failed.stderr));
+    assert_eq!(failed.status.code(), Some(4), "the context is stale: {}", text(&failed.stderr));
 }
 
 /// Adds 1 over HTTP. Returns the sum, or `None` if the request failed.
@@ -576,7 +578,7 @@ fn additions_on_both_sides_of_a_cut_add_up() {
         text(&sum.stdout).trim().parse::<i64>().ok()
     };
     assert_eq!((add(&cluster, 0, "5"), add(&cluster, 1, "-2")), (Some(5), Some(3)));
-    // Each of two has taken some that the other has not heard of.
+    // Each of two nodes accepts an increment that the other one misses.
     cluster.nodes[0].kill();
     assert!(add(&cluster, 1, "10").is_some());
     cluster.nodes[1].kill();
@@ -586,7 +588,7 @@ fn additions_on_both_sides_of_a_cut_add_up() {
     cluster.nodes[1].start();
     all_up(&cluster);
     for via in 0..3 {
-        eventually("all of it to be there", || {
+        eventually("the counter to include all increments", || {
             (add(&cluster, via, "0") == Some(113)).then_some(())
         });
     }
@@ -607,7 +609,7 @@ fn without_a_majority_nothing_is_answered_and_with_it_all_is_there_again() {
     }
     cluster.nodes[0].start();
     cluster.wait_until_up(0, &["n1", "n2"]);
-    eventually("the majority to answer", || {
+    eventually("the majority to respond", || {
         let got = run(cluster.kvctl_via(0, &["-k", "locks", "get", "k"]));
         got.status.success().then(|| assert_eq!(text(&got.stdout), "w"))
     });

@@ -230,7 +230,7 @@ fn a_stored_write_is_acknowledged_when_response_memory_is_exhausted() {
     };
     let mut uploads = [0; 4].map(upload);
     let wait_until_refused = |path| {
-        eventually("a read to be refused", || (get(address, path).status == 429).then_some(()));
+        eventually("a read to be rejected", || (get(address, path).status == 429).then_some(()));
     };
     wait_until_refused(KEY);
 
@@ -248,7 +248,7 @@ fn mode(path: &Path) -> u32 {
     fs::metadata(path).unwrap().permissions().mode() & 0o7777
 }
 
-/// A directory and everything below it, with their modes.
+/// Returns the path and mode of a directory and of everything under it.
 fn modes(path: &Path) -> Vec<(PathBuf, u32)> {
     // A running node may rename a file between the listing and this call.
     let Ok(metadata) = fs::metadata(path) else { return Vec::new() };
@@ -298,7 +298,7 @@ fn only_the_owner_can_access_the_data_directory() {
     assert_eq!((mode(&dir), mode(&target)), (0o755, 0o644));
 }
 
-/// A request with its own `Host` header. A PUT stores `v`.
+/// Sends a request with a custom `Host` header. A PUT stores `v`.
 fn ask_host(address: &str, host: &str, method: &str, headers: &[(&str, &str)]) -> Answer {
     let body = if method == "PUT" { "v" } else { "" };
     let headers: String =

@@ -1,4 +1,5 @@
-//! What Prometheus is told, and that the docs, the alerts and the dashboard speak of nothing else.
+//! Tests the Prometheus metrics, and checks that the docs, alerts and dashboard refer only to
+//! metrics that exist.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
@@ -10,7 +11,7 @@ use tests::process::{Cluster, free_address, ok, text};
 use tests::requirements::{Requirement, optional_tool};
 use tests::sources::{read, root};
 
-/// Samples by name and labels, as they are written.
+/// Scrapes `/metrics` and returns the samples, keyed by name and labels as exported.
 fn scrape(address: &str) -> BTreeMap<String, f64> {
     let answer = ask(address, ("GET", "/metrics"), &[], b"");
     assert_eq!(answer.status, 200, "{answer:?}");
@@ -25,14 +26,14 @@ fn scrape(address: &str) -> BTreeMap<String, f64> {
     lines.map(sample).collect()
 }
 
-/// A metric's name as queries have it, without labels and without the parts of a histogram.
+/// Returns a sample's metric family name, without labels or histogram suffixes.
 fn family(sample: &str) -> String {
     let name = sample.split('{').next().unwrap();
     let parts = ["_bucket", "_sum", "_count"].into_iter();
     parts.fold(name, |name, part| name.strip_suffix(part).unwrap_or(name)).to_owned()
 }
 
-/// Every name in a text that could be one of ours.
+/// Returns every word in a text that looks like one of kvd's metric names.
 fn named(text: &str) -> BTreeSet<String> {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     let ours = words.filter(|word| word.starts_with("kvd_") || word.starts_with("process_"));
@@ -68,21 +69,21 @@ fn requests_are_counted_where_the_client_asked_and_peers_by_name() {
     assert_eq!(found[took], 3.0);
     assert!(found[r#"kvd_peer_up{peer="n2"}"#] == 1.0 && found["kvd_log_writes_total"] >= 3.0);
     assert!(found["process_cpu_seconds_total"] > 0.0);
-    // There is nothing else.
+    // The metrics port does not serve the key-value API.
     assert_eq!(ask(&metrics, ("GET", "/v1/kv/default/a"), &[], b"").status, 404);
     assert_eq!(ask(&metrics, ("GET", "/readyz"), &[], b"").status, 200);
-    // A node that takes it for another's port.
+    // A peer that connects to the metrics port by mistake is disconnected.
     let mut lost = TcpStream::connect(&metrics).unwrap();
     lost.set_read_timeout(Some(PATIENCE)).unwrap();
     lost.write_all(b"\0kvd link 1\n").unwrap();
-    assert_eq!(lost.read(&mut [0]).unwrap(), 0, "it is closed");
+    assert_eq!(lost.read(&mut [0]).unwrap(), 0, "the connection must be closed");
 }
 
 #[test]
 fn docs_alerts_and_dashboard_name_what_there_is() {
     let cluster = Cluster::start(1);
     ok(cluster.kvctl(&["put", "k", "v"]));
-    // Families are declared even where there is nothing to tell of them yet.
+    // Metric families are declared even before they have samples.
     let page = text(&ask(&cluster.nodes[0].address, ("GET", "/metrics"), &[], b"").body);
     let declared = page.lines().filter_map(|line| line.strip_prefix("# TYPE "));
     let there: BTreeSet<String> = declared

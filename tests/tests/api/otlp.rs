@@ -19,7 +19,8 @@ use tonic_prost::ProstCodec;
 const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
 const PARENT: &str = "00f067aa0ba902b7";
 
-/// Of `opentelemetry.proto.collector.trace.v1.ExportTraceServiceRequest`, what is looked at.
+/// The fields of `opentelemetry.proto.collector.trace.v1.ExportTraceServiceRequest` that the tests
+/// inspect.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Export {
     #[prost(message, repeated, tag = "1")]
@@ -50,7 +51,7 @@ struct Span {
     name: String,
 }
 
-/// Keeps what it is told.
+/// A mock OTLP collector that stores the spans it receives.
 #[derive(Clone, Default)]
 struct Collector(Arc<Mutex<Vec<Span>>>);
 
@@ -85,7 +86,8 @@ impl UnaryService<Export> for Collector {
     }
 }
 
-/// `KVD_OTLP` makes a build without the feature a failure.
+/// A build with the `otlp` feature. If `KVD_OTLP` is set, a missing feature fails the test instead
+/// of skipping it.
 const OTLP: Requirement = Requirement {
     name: "the otlp feature",
     probe: || {
@@ -131,7 +133,7 @@ fn a_collector_is_told_of_the_node_that_was_asked_and_of_replicas_under_it() {
     listener.set_nonblocking(true).unwrap();
     let threads =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
-    let threads = threads.unwrap(); // until the test ends
+    let threads = threads.unwrap(); // keep the runtime alive until the test ends
     threads.spawn(async {
         let incoming = TcpListenerStream::new(tokio::net::TcpListener::from_std(listener).unwrap());
         tonic::transport::Server::builder()
@@ -143,7 +145,7 @@ fn a_collector_is_told_of_the_node_that_was_asked_and_of_replicas_under_it() {
     put(&cluster, "recorded", "01");
     let hex = proto::format::hex;
     let (asked, spans) =
-        eventually("both other replicas are told of, under the node asked", || {
+        eventually("both replica spans to be exported as children of the coordinator's span", || {
             let spans = told.lock().unwrap().clone();
             let asked = spans.iter().find(|span| span.name == "put")?.clone();
             let writes = spans.iter().filter(|span| span.name == "write" && span.under == asked.id);
@@ -151,19 +153,19 @@ fn a_collector_is_told_of_the_node_that_was_asked_and_of_replicas_under_it() {
         });
     assert_eq!(hex(&asked.under), PARENT);
     assert!(spans.iter().all(|span| hex(&span.trace) == TRACE), "{spans:?}");
-    // What the client does not have recorded would be here too: it came first.
+    // Spans of the unsampled request would have arrived by now, because it was sent first.
     let mut others = spans.iter().filter(|span| span.id != asked.id);
     assert!(others.all(|span| span.under == asked.id), "{spans:?}");
 }
 
 #[test(needs(OTLP))]
 fn a_collector_that_hangs_delays_no_request() {
-    // It is connected to, and says nothing.
+    // The collector accepts connections but never responds.
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let cluster = cluster(3, &listener);
     assert!(exports_spans(&cluster));
     let begun = Instant::now();
     (0..100).for_each(|number| put(&cluster, &format!("k{number}"), "01"));
-    // One try to send spans takes as long.
+    // A single export attempt takes this long to time out.
     assert!(begun.elapsed() < Duration::from_secs(10));
 }

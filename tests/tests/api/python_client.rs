@@ -20,5 +20,5 @@ fn a_python_client_puts_gets_sees_siblings_and_deletes_over_tls() {
         .unwrap();
     let said = text(&ran.stdout) + &text(&ran.stderr);
     assert!(ran.status.success() && said.contains("delete errors: ok"), "{said}");
-    assert!(said.contains("speaks TLS: connect over https"), "why it is not served in the clear");
+    assert!(said.contains("speaks TLS: connect over https"), "a plaintext client must get a hint to use TLS");
 }

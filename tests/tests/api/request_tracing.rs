@@ -39,7 +39,7 @@ fn a_slow_request_is_logged_with_its_trace_and_with_who_was_slow() {
     assert!(cluster.block_on(async { client.kv().get(get).await }).is_err());
     assert!(line(node, &["slow get"]).contains(TRACE));
     cluster.nodes[2].signal(Signal::CONT);
-    assert!(!node.log().contains("key=\"quick\""), "it was not slow");
+    assert!(!node.log().contains("key=\"quick\""), "a fast request must not be logged");
 }
 
 #[test]
@@ -57,17 +57,17 @@ fn who_took_part_is_told_to_those_alone_who_ask() {
 
 #[test]
 fn what_other_nodes_do_for_a_request_is_logged_there_with_its_trace() {
-    // Two of three nodes have each key: one is asked that has to pass the put on.
+    // Each key has two replicas among three nodes, so one node has to forward the put.
     let cluster = Cluster::start_with(3, |node| node.env.push(("KVD_LOG_SLOW_MS", "1".to_owned())));
     ok(cluster.kvctl(&["keyspaces", "create", "pairs", "--n", "2", "--conflicts", "newest"]));
-    let value = vec![b'v'; 6 << 20]; // not on a disk within a millisecond
+    let value = vec![b'v'; 6 << 20]; // too large to be synced within a millisecond
     for (node, number) in cluster.nodes.iter().zip(1..) {
         let trace = format!("{number:032x}");
         let traced = format!("00-{trace}-00f067aa0ba902b7-01");
         let path = "/v1/kv/pairs/large";
         let stored = ask(&node.address, ("PUT", path), &[("traceparent", &traced)], &value);
         assert_eq!(stored.status, 204, "{stored:?}");
-        let told = eventually("the other replica tells of its part", || {
+        let told = eventually("the other replica to log its slow write", || {
             let others = cluster.nodes.iter().filter(|it| it.name != node.name);
             let logs: Vec<String> = others.map(Node::log).collect();
             let mut lines = logs.iter().flat_map(|log| log.lines());
@@ -83,7 +83,7 @@ fn what_other_nodes_do_for_a_request_is_logged_there_with_its_trace() {
     }
     let passed_on =
         |it: &&Node| it.log().lines().any(|line| line.contains("slow forwarded write for n"));
-    eventually("who has coordinated for another tells of it", || {
+    eventually("a replica to log the slow forwarded write", || {
         cluster.nodes.iter().find(passed_on)
     });
 }

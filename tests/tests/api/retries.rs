@@ -1,4 +1,4 @@
-//! Additions and conditional writes that are sent again: real processes, over HTTP.
+//! Retries of increments and conditional writes over HTTP, on real clusters.
 
 use rustix::process::Signal;
 use std::io::Write;
@@ -13,7 +13,7 @@ fn with_locks() -> Cluster {
     cluster
 }
 
-/// Looks as random as a UUID.
+/// Derives a request ID that looks as random as a UUID.
 fn id(number: u128) -> String {
     format!("{:032x}", number.wrapping_mul(0x2360_ed05_1fc6_5da4_4385_df64_9fcc_f645))
 }
@@ -22,7 +22,7 @@ fn post(cluster: &Cluster, via: usize, path: &str, headers: &[(&str, &str)]) -> 
     ask(&cluster.nodes[via].address, ("POST", &format!("/v1/kv/{path}")), headers, b"")
 }
 
-/// A request for a key of the keyspace `locks`.
+/// Sends a request for a key in the `locks` keyspace.
 fn request(node: &Node, method: &str, key: &str, headers: &[(&str, &str)], body: &str) -> Answer {
     let separator = if key.contains('?') { '&' } else { '?' };
     let path = format!("/v1/kv/locks/{key}{separator}timeout=30s");
@@ -68,7 +68,7 @@ fn what_was_forwarded_to_a_frozen_replica_is_not_said_to_be_unapplied() {
     others(Signal::CONT);
     (0..3).for_each(|via| cluster.wait_until_up(via, &["n1", "n2", "n3"]));
     for (key, answer) in answers.iter().enumerate() {
-        let found = eventually("a majority to answer", || {
+        let found = eventually("a majority to respond", || {
             let got = ask(node, ("GET", &format!("/v1/kv/locks/{key}")), &[], b"");
             Some(got.status).filter(|status| *status < 500)
         });
@@ -100,7 +100,7 @@ fn who_was_refused_a_lock_does_not_get_it_when_a_frozen_replica_wakes() {
     cluster.nodes[1].signal(Signal::CONT);
     (0..3).for_each(|via| cluster.wait_until_up(via, &["n1", "n2", "n3"]));
     for (refused, found) in refused.into_iter().zip(all("GET", &[], "30s")) {
-        assert!(refused == 504 || found == 404, "answered {refused}, and then a get {found}");
+        assert!(refused == 504 || found == 404, "the put returned {refused}, but a later get returned {found}");
     }
 }
 
@@ -133,7 +133,7 @@ fn an_addition_tried_on_both_sides_of_a_cut_hides_no_other() {
     cluster.wait_until_up(0, &["n1", "n2"]);
     let both = ask(&cluster.nodes[0].address, ("GET", "/v1/kv/one/n?r=2"), &[], b"");
     assert_eq!(sum(&both), 202);
-    eventually("both parts to count", || (add(&cluster, 0, 0, 4) == 202).then_some(()));
+    eventually("the counter to include both shards", || (add(&cluster, 0, 0, 4) == 202).then_some(()));
 }
 
 #[test]
@@ -169,7 +169,7 @@ fn a_delayed_attempt_has_no_effect_after_its_retry_was_answered() {
     let cluster = with_locks();
     let [n1, n2, _] = &cluster.nodes[..] else { unreachable!() };
     let (delete, acquire) = (id(1), id(2));
-    // Each first attempt is in flight: the node has all of it but the last line.
+    // Each first attempt stays in flight, because the node has received all but its last line.
     let begin = |method: &str, key: &str, id: &str| {
         let mut stream = http::connect(&n1.address);
         let condition = if method == "PUT" { "if-none-match: *\r\n" } else { "" };

@@ -1,10 +1,10 @@
-//! `kvctl sadd`, `srem` and `smembers`: real processes.
+//! `kvctl sadd`, `srem` and `smembers` on real clusters.
 
 use tests::eventually;
 use tests::process::{Cluster, ok, run, text};
 use tests::topology::json;
 
-/// A cluster with a keyspace for sets.
+/// Starts a cluster with a keyspace for sets.
 fn start(count: usize, policy: &[&str]) -> Cluster {
     let cluster = Cluster::start(count);
     create(&cluster, "sets", policy);
@@ -15,12 +15,12 @@ fn create(cluster: &Cluster, name: &str, policy: &[&str]) {
     ok(cluster.kvctl(&[&["keyspaces", "create", name, "--group-by", "/"], policy].concat()));
 }
 
-/// What a command in that keyspace prints, asked of one node.
+/// Runs a command in the `sets` keyspace through one node, and returns its output.
 fn by(cluster: &Cluster, via: usize, args: &[&str]) -> String {
     text(&ok(cluster.kvctl_via(via, &[&["-k", "sets"], args].concat())))
 }
 
-/// What is said of one that exits so.
+/// Asserts that a command fails with this exit code, and returns its standard error.
 fn refused(cluster: &Cluster, exit: i32, args: &[&str]) -> String {
     let output = run(cluster.kvctl(args));
     assert_eq!(output.status.code(), Some(exit), "{args:?}: {}", text(&output.stderr));
@@ -58,7 +58,8 @@ fn members_are_any_bytes_and_a_copy_of_a_set_is_the_same() {
     ok(copy);
     assert_eq!(ok(cluster.kvctl(&["-k", "sets", "smembers", "copy", "-o", "raw"])), raw);
 
-    // More than go into one request, of a file as editors leave it.
+    // Use more members than fit in one request, in a file with CRLF line endings and a trailing
+    // blank line.
     let many: Vec<String> = (0..1000).map(|number| format!("{number:04}")).collect();
     let file = many.join("\r\n") + "\r\n\r\n";
     ok(cluster.kvctl(&["-k", "sets", "sadd", "many", "--file", "-"]).stdin(file.as_bytes()));
@@ -67,7 +68,7 @@ fn members_are_any_bytes_and_a_copy_of_a_set_is_the_same() {
     assert_eq!(by(&cluster, 0, &["smembers", "many"]), "");
 }
 
-/// Each side changes what the other has, and knows nothing of that.
+/// Each side modifies the same members without seeing the other side's changes.
 #[test]
 fn an_add_stays_that_a_remove_on_the_other_side_did_not_see() {
     let mut cluster = start(3, &["--r", "1", "--w", "1"]);

@@ -1,4 +1,4 @@
-//! The cells of the specification and the pairs of features that a run has not yet exercised.
+//! Tracks the specification table cells and feature pairs that a run has not yet exercised.
 
 use super::spec::Spec;
 use super::step::{Keyspace, Kind, Op, Opt, Step, Transport, TtlPolicy};
@@ -23,7 +23,7 @@ type Cell = (Op, Transport, Kind, Option<Opt>);
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Coverage {
     pairs: BTreeSet<(Feature, Feature)>,
-    /// True for a cell that the specification supports.
+    /// The untested cells, each mapped to whether the specification supports it.
     cells: BTreeMap<Cell, bool>,
 }
 
@@ -51,7 +51,7 @@ impl Coverage {
         self.pairs.is_empty() && self.cells.is_empty()
     }
 
-    /// How many untested combinations the step contains.
+    /// Returns the number of untested combinations that the step contains.
     pub(crate) fn gain(&self, keyspace: &Keyspace, step: &Step) -> usize {
         let (pairs, cells) = combinations(keyspace, step);
         pairs.iter().filter(|pair| self.pairs.contains(pair)).count()
@@ -69,8 +69,9 @@ impl Coverage {
         }
     }
 
-    /// A supported cell needs a request that succeeds. A rejected cell needs one that has no other
-    /// option, because any of those could be the reason for the rejection.
+    /// Returns whether a step covers a cell. A supported cell needs a request that succeeds. A
+    /// rejected cell needs a request with no other option, because any other option could be the
+    /// reason for the rejection.
     fn is_covered_by(&self, cell: &Cell, step: &Step, has_succeeded: Option<bool>) -> bool {
         self.cells.get(cell).is_some_and(|is_supported| match is_supported {
             true => has_succeeded != Some(false),

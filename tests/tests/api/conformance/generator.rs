@@ -10,7 +10,7 @@ use tests::rng::Rng;
 
 const SEQUENCE_STEPS: usize = 40;
 
-/// Relative frequencies. Operations that start a process or wait are rare.
+/// The relative frequency of each operation. Operations that start a process or wait are rare.
 const WEIGHTS: [(Op, usize); 17] = [
     (Op::Get, 3000),
     (Op::Head, 800),
@@ -38,7 +38,8 @@ pub(crate) struct Generator<'a> {
 }
 
 impl Generator<'_> {
-    /// A random sequence. While combinations remain untested, some of its steps aim at them.
+    /// Generates a random sequence. While combinations remain untested, some of its steps target
+    /// them.
     pub(crate) fn sequence(&mut self, coverage: &Coverage) -> Vec<Step> {
         let mut planned = coverage.clone();
         let step = |_| {
@@ -57,7 +58,7 @@ impl Generator<'_> {
         (0..SEQUENCE_STEPS).map(step).collect()
     }
 
-    /// A step drawn uniformly from all combinations.
+    /// Draws a step uniformly from all combinations.
     fn any_step(&mut self) -> Step {
         let op = self.pick(&Op::SPECIFIED);
         let transport = self.pick(&self.spec.transports(op));
@@ -91,7 +92,8 @@ impl Generator<'_> {
         self.step(op, transport, 1)
     }
 
-    /// `invalid_percent` is the probability of each option that the specification rejects.
+    /// Generates a step. `invalid_percent` is the probability of including each option that the
+    /// specification rejects.
     fn step(&mut self, op: Op, transport: Transport, invalid_percent: u8) -> Step {
         let mut settings = Vec::new();
         for option in Opt::ALL {

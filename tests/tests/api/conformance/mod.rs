@@ -15,7 +15,7 @@ mod sequential;
 mod spec;
 mod step;
 
-/// The size of a run, from an environment variable.
+/// Reads the size of a run from an environment variable.
 fn run_size(variable: &str, default: usize) -> usize {
     std::env::var(variable).map_or(default, |size| size.parse().unwrap())
 }

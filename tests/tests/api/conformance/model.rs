@@ -11,10 +11,10 @@ use super::step::{
 use bytes::Bytes;
 use std::ops::RangeInclusive;
 
-/// Codes for an option or operation that is not supported.
+/// The error codes for an unsupported option or operation.
 const UNSUPPORTED: [&str; 2] = ["ARGUMENT_INVALID", "USAGE"];
 
-/// The longest context of a key with one value, as text.
+/// The maximum length of the text form of a context for a key with one value.
 const CONTEXT_CHARS_MAX: usize = 511;
 
 /// A request ID and the index of the item in its request.
@@ -24,14 +24,15 @@ type RequestId = (u128, usize);
 struct Version {
     write: WriteId,
     bytes: Bytes,
-    /// A range until the cluster first reports the exact time; `0..=0` means no expiry.
+    /// The expiry time. It is a range until the cluster first reports the exact time, and `0..=0`
+    /// means no expiry.
     expires_at_ms: RangeInclusive<u64>,
-    /// A range, because a restored value has whatever time it had left.
+    /// The TTL. It is a range because a restored value keeps its remaining time.
     ttl_ms: RangeInclusive<u64>,
     request: Option<RequestId>,
-    /// Unknown until the cluster first reports it.
+    /// The value's dot, which is unknown until the cluster first reports it.
     dot: Option<(u64, u64)>,
-    /// A bulk command may keep an equal value instead of writing it again.
+    /// Whether a bulk command may have kept an equal value instead of rewriting it.
     may_be_kept: bool,
     /// The increments and adopted values of a counter in a siblings keyspace. Empty otherwise.
     parts: Vec<Part>,
@@ -50,7 +51,7 @@ impl Version {
         !self.parts.is_empty()
     }
 
-    /// What the value contributes to a counter, if it is a number.
+    /// Returns the value's contribution to a counter, if it is a number.
     fn as_parts(&self) -> Option<Vec<Part>> {
         match self.is_counter() {
             true => Some(self.parts.clone()),
@@ -62,13 +63,13 @@ impl Version {
         }
     }
 
-    /// A counter with these parts and the same expiry.
+    /// Returns a counter with these parts and the same expiry.
     fn with_parts(&self, parts: Vec<Part>) -> Self {
         let bytes = parts.iter().map(|part| part.amount).sum::<i64>().to_string().into();
         Self { bytes, parts, dot: None, request: None, ..self.clone() }
     }
 
-    /// The writes that a client observes when it reads the value.
+    /// Returns the writes that a client observes when it reads the value.
     fn writes(&self) -> Vec<WriteId> {
         match self.is_counter() {
             true => self.parts.iter().map(|part| part.write).collect(),
@@ -76,7 +77,7 @@ impl Version {
         }
     }
 
-    /// What remains of the value after a write with this context.
+    /// Returns the part of the value that survives a write with this context.
     fn unseen(&self, seen: &Seen) -> Option<Self> {
         if !self.writes().iter().any(|write| seen.values.contains(write)) {
             return Some(self.clone());
@@ -86,7 +87,7 @@ impl Version {
         (!parts.is_empty()).then(|| self.with_parts(parts))
     }
 
-    /// One value in place of two, with the later expiry.
+    /// Merges two values into one that has the later expiry.
     fn merged(self, other: Self) -> Self {
         let later = |a: &RangeInclusive<u64>, b: &RangeInclusive<u64>| match (a.end(), b.end()) {
             (0, _) | (_, 0) => 0..=0,
@@ -109,7 +110,8 @@ enum Verdict {
 pub(crate) struct State {
     values: Vec<Version>,
     last_write: WriteId,
-    /// The revision of the last write, once it is known; and the highest revision seen.
+    /// The revision of the last write, once it is known. `revision_max` is the highest revision
+    /// seen.
     revision: Option<u64>,
     revision_max: u64,
     history: Vec<(RequestId, Verdict)>,
@@ -125,7 +127,7 @@ pub(crate) struct State {
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Expected {
     status: Status,
-    /// Whether the response shows the key's values.
+    /// Whether the response contains the key's values.
     is_read: bool,
     sum: Option<i64>,
     revision: Revision,
@@ -148,7 +150,7 @@ pub(crate) struct Call<'a> {
     pub(crate) request: &'a Request,
     pub(crate) index: usize,
     pub(crate) write: WriteId,
-    /// When the request was sent and answered, in Unix milliseconds.
+    /// The interval from sending the request to receiving the response, in Unix milliseconds.
     pub(crate) times: RangeInclusive<u64>,
 }
 
@@ -163,7 +165,8 @@ impl Call<'_> {
         self.request.condition.as_ref().filter(|_| self.index == 0)
     }
 
-    /// A condition takes precedence over the context.
+    /// Returns the context that applies to this item. A condition takes precedence over the
+    /// context.
     fn context(&self) -> Option<&Context> {
         self.request.context.as_ref().filter(|_| self.index == 0 && self.condition().is_none())
     }
@@ -194,7 +197,8 @@ impl Call<'_> {
         }
     }
 
-    /// The codes for everything that is wrong with the request whatever the key holds.
+    /// Returns the error codes for all problems with the request that do not depend on the key's
+    /// state.
     fn violations(&self) -> Vec<&'static str> {
         let Self { spec, keyspace, request, .. } = self;
         let (op, is_http) = (request.op, request.transport == Transport::Http);
@@ -235,36 +239,36 @@ impl State {
         self.values.iter().any(|version| *version.ttl_ms.end() == SHORT_TTL_MS)
     }
 
-    /// The values that a read shows: concurrent empty values count as one.
+    /// Returns the values that a read returns. Concurrent empty values count as one.
     fn shown(&self) -> Vec<Version> {
         let (empty, others): (Vec<_>, Vec<_>) =
             self.values.iter().cloned().partition(|version| version.bytes.is_empty());
         others.into_iter().chain(empty.into_iter().reduce(Version::merged)).collect()
     }
 
-    /// The longest context that a response may contain, as text.
+    /// Returns the maximum length of the text form of a context in a response.
     pub(crate) fn context_chars_max(&self) -> usize {
         CONTEXT_CHARS_MAX * self.values.len().max(1)
     }
 
-    /// The values and their expiry times, as a dump or a backup must save them.
+    /// Returns the values and their expiry times, as a dump or a backup must save them.
     pub(crate) fn snapshot(&self) -> Vec<(Bytes, u64)> {
         self.shown().iter().map(|it| (it.bytes.clone(), *it.expires_at_ms.start())).collect()
     }
 
-    /// What a client that reads the key has seen.
+    /// Returns the writes that a client observes by reading the key.
     pub(crate) fn seen(&self) -> Seen {
         let values = self.values.iter().flat_map(Version::writes).collect();
         Seen { values, version: Some(self.last_write) }
     }
 
-    /// Lets the short TTL pass.
+    /// Expires the values that have the short TTL.
     pub(crate) fn expire(&mut self) {
         self.values.retain(|version| *version.ttl_ms.end() != SHORT_TTL_MS);
         (self.last_write, self.revision) = (self.last_write + 1, None);
     }
 
-    /// Every permitted response and next state.
+    /// Returns every permitted response with its next state.
     pub(crate) fn transitions(&self, call: &Call) -> Vec<Transition> {
         let mut all = self.apply(call);
         if !self.has_value() && call.times.end() - self.last_write_ms >= GC_AFTER_MS {
@@ -322,7 +326,7 @@ impl State {
         self.answered(Status::Rejected(vec![code]))
     }
 
-    /// A write that leaves exactly these values.
+    /// Returns the transition for a write that leaves exactly these values.
     fn replaced(&self, call: &Call, values: Vec<Version>) -> Transition {
         let next = Self {
             values,
@@ -354,7 +358,7 @@ impl State {
         }
     }
 
-    /// A touch changes only the expiry, so earlier contexts still cover the value.
+    /// Models a touch. It changes only the expiry, so earlier contexts still cover the value.
     fn touch(&self, call: &Call) -> Transition {
         let Version { expires_at_ms, ttl_ms, .. } = call.version(&Bytes::new(), call.ttl_ms());
         let touched = |version: &Version| Version {
@@ -385,7 +389,8 @@ impl State {
         }
     }
 
-    /// Expiry times travel as TTLs, so they may move by as much as the command takes.
+    /// Models a restore. Expiry times are sent as TTLs, so they may drift by the duration of the
+    /// command.
     fn restore(&self, call: &Call, saved: &[(Bytes, u64)]) -> Vec<Transition> {
         let drift_ms = call.times.end() - call.times.start();
         let version = |(offset, (bytes, at_ms)): (usize, &(Bytes, u64))| Version {
@@ -397,14 +402,14 @@ impl State {
             ..call.version(bytes, 0)
         };
         let restored = self.replaced(call, saved.iter().enumerate().map(version).collect());
-        // A value that an earlier restore wrote has already moved by that much.
+        // A value that an earlier restore wrote has already drifted.
         let is_close = |a: u64, b: u64| (a == 0) == (b == 0) && a.abs_diff(b) <= 60_000;
         let is_same = |a: &(Bytes, u64), b: &(Bytes, u64)| a.0 == b.0 && is_close(a.1, b.1);
         let kept = pairing(&self.snapshot(), saved, is_same).map(|_| self.unchanged());
         kept.into_iter().chain([restored]).collect()
     }
 
-    /// A put or delete where concurrent values are kept or the newest wins.
+    /// Models a put or delete in a siblings or LWW keyspace.
     fn write_siblings(&self, call: &Call) -> Transition {
         let is_put = matches!(call.action(), Action::Put(_));
         let mut seen = match call.context() {
@@ -454,8 +459,8 @@ impl State {
         self.history.extend(call.id().map(|id| (id, verdict)));
     }
 
-    /// An add in a siblings keyspace. It adopts all values into one counter, and its TTL applies
-    /// only if there are none.
+    /// Models an increment in a siblings keyspace. It merges all values into one counter, and its
+    /// TTL applies only if the key has no values.
     fn add_to_counter(&self, call: &Call, by: i64) -> Transition {
         if self.recorded(call).is_some() {
             return (Expected { sum: self.sum(), ..Expected::default() }, self.clone());
@@ -471,7 +476,7 @@ impl State {
         (Expected { sum: next.sum(), seen: Some(next.seen()), ..expected }, next)
     }
 
-    /// A put, delete or add in a linearizable keyspace.
+    /// Models a put, delete or increment in a linearizable keyspace.
     fn write_register(&self, call: &Call) -> Vec<Transition> {
         if let Some(verdict) = self.recorded(call) {
             return vec![self.result(verdict)];
@@ -523,7 +528,8 @@ impl State {
         }
     }
 
-    /// The response to a request with this verdict, whether it is the first attempt or not.
+    /// Returns the transition for a request with this outcome, whether it is a first attempt or a
+    /// retry.
     fn result(&self, verdict: &Verdict) -> Transition {
         let (sum, revision, seen) = match *verdict {
             Verdict::Refused(code) => return self.refused(code),
@@ -566,7 +572,8 @@ impl State {
         is_right
     }
 
-    /// For each value that a read shows, the index of the matching value in the response.
+    /// Matches the expected values against a response, and returns the index in the response of
+    /// each one.
     fn accepts_values(&mut self, kind: Kind, actual: &Response) -> Option<Vec<usize>> {
         let shown = self.shown();
         if actual.is_lower_bound {
@@ -626,7 +633,7 @@ impl State {
     }
 }
 
-/// Narrows the expiry times of values that are shown as one, given the latest of them.
+/// Narrows the expiry times of values that are returned as one, given the latest of them.
 fn learn_latest_expiry(versions: &mut [Version], latest_ms: u64) {
     let candidates = versions.iter().filter(|it| it.expires_at_ms.contains(&latest_ms)).count();
     for Version { expires_at_ms, .. } in versions {
@@ -641,7 +648,8 @@ fn number(bytes: &[u8]) -> Option<i64> {
     str::from_utf8(bytes).ok()?.parse().ok()
 }
 
-/// Whether both IDs consist of the same client ID and a sequence number, and `later` is higher.
+/// Returns whether both IDs consist of the same client ID and a sequence number, and `later` is
+/// higher.
 fn supersedes((later, later_item): RequestId, earlier: Option<RequestId>) -> bool {
     let Some((earlier, item)) = earlier else { return false };
     let digits = format!("{earlier:032x}").into_bytes();
@@ -649,7 +657,7 @@ fn supersedes((later, later_item): RequestId, earlier: Option<RequestId>) -> boo
     (later_item, item) == (0, 0) && later >> 64 == earlier >> 64 && later > earlier && !is_uuid_v7
 }
 
-/// A one-to-one assignment of `right` to `left` in which every pair fits.
+/// Finds a one-to-one assignment of `right` to `left` in which every pair satisfies `fits`.
 fn pairing<A, B>(left: &[A], right: &[B], fits: impl Fn(&A, &B) -> bool) -> Option<Vec<usize>> {
     fn extend(order: &mut Vec<usize>, size: usize, fits: &dyn Fn(usize, usize) -> bool) -> bool {
         order.len() == size

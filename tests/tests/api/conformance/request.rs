@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 /// Identifies a write in the model.
 pub(crate) type WriteId = usize;
 
-/// A context from a response, and what it means to the model.
+/// A context from a response, together with its meaning in the model.
 #[derive(Clone, Default, PartialEq, Debug)]
 pub(crate) struct Context {
     pub(crate) bytes: Bytes,
@@ -31,7 +31,7 @@ pub(crate) enum Condition {
     Changed(Context),
 }
 
-/// What a request does to one key.
+/// The action that a request performs on one key.
 #[derive(Clone, Debug)]
 pub(crate) enum Action {
     Read,
@@ -81,12 +81,12 @@ pub(crate) struct Request {
 }
 
 impl Request {
-    /// The key of an item.
+    /// Returns the key of an item.
     pub(crate) fn key(&self, item: usize) -> String {
         key_name(&self.group, self.items[item].key)
     }
 
-    /// One response per key from the keys and responses of a list.
+    /// Converts the entries of a listing into one response per key.
     pub(crate) fn by_key(&self, listed: Vec<(String, Response)>) -> Result<Vec<Response>, String> {
         let mut names: Vec<&String> = listed.iter().map(|(name, _)| name).collect();
         let is_in_order = names.is_sorted() || !self.is_sorted;
@@ -120,7 +120,7 @@ pub(crate) enum Status {
 pub(crate) struct Value {
     pub(crate) bytes: Option<Bytes>,
     pub(crate) size: Option<u64>,
-    /// 0 means no expiry.
+    /// The expiry time, or 0 for no expiry.
     pub(crate) expires_at_ms: Option<u64>,
     pub(crate) revision: Option<u64>,
     pub(crate) dot: Option<(u64, u64)>,
@@ -132,7 +132,7 @@ pub(crate) struct Value {
 pub(crate) struct Response {
     pub(crate) status: Status,
     pub(crate) values: Vec<Value>,
-    /// The response shows only that there are at least this many values.
+    /// Whether the response gives only a lower bound on the number of values.
     pub(crate) is_lower_bound: bool,
     pub(crate) sum: Option<i64>,
     pub(crate) revision: Option<u64>,

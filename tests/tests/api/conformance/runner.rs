@@ -54,7 +54,7 @@ impl Runner<'_> {
     }
 }
 
-/// Smaller variants of a sequence, the boldest first.
+/// Returns smaller variants of a sequence, with the largest reductions first.
 fn simplifications(steps: &[Step]) -> impl Iterator<Item = Vec<Step>> {
     let last = steps.len() - 1;
     let sizes = [16, 8, 4, 2, 1].into_iter().filter(move |size| *size <= last);
@@ -126,7 +126,7 @@ impl<'a> Sequence<'a> {
                 earlier.map(|it| Request { node: self.node(step), is_retry: step.is_retry, ..it })
             }
             Op::Restore if self.backup.iter().flatten().all(Vec::is_empty) => {
-                // Give it something to restore, with an expiry that differs from the default.
+                // Create data to restore, with an expiry that differs from the default.
                 let ttl_ms = if self.keyspace.ttl == TtlPolicy::Default { 0 } else { HOUR_MS / 2 };
                 let load = (Op::Load, vec![Setting::Ttl(ttl_ms)]);
                 for (op, settings) in [load, (Op::Backup, Vec::new()), (Op::Delete, Vec::new())] {
@@ -222,7 +222,7 @@ impl<'a> Sequence<'a> {
             return Ok(());
         }
         let (keyspace, name) = (self.keyspace, key_name(&self.group, key));
-        let expired_ms = eventually("the TTL to pass", || {
+        let expired_ms = eventually("the TTL to expire", || {
             let has_expired = match keyspace.kind {
                 Kind::Linearizable => {
                     !self.clients.read_all(keyspace, &name).is_ok_and(|it| !it.values.is_empty())

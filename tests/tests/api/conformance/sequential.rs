@@ -1,5 +1,5 @@
-//! Random operation sequences on a healthy cluster. Workers run side by side, each in a keyspace that
-//! no other worker is using.
+//! Random operation sequences on a healthy cluster. Workers run concurrently, each in a keyspace
+//! that no other worker is using.
 
 use super::client::Clients;
 use super::coverage::Coverage;
@@ -25,7 +25,7 @@ struct Progress {
 
 #[test(long)]
 fn every_response_matches_the_reference_model() {
-    // A minimum: the run continues until its coverage is complete.
+    // This is a minimum. The run continues until its coverage is complete.
     let operations = super::run_size("KVD_CONFORMANCE_OPS", 4_000);
     // More workers would starve the tests that run at the same time.
     let workers = tests::size(6, 12);

@@ -3,7 +3,7 @@
 use super::step::{Keyspace, Kind, Op, Opt, Transport};
 use std::collections::BTreeMap;
 
-/// Cells by row and column name.
+/// A Markdown table, with cells keyed by row and column name.
 type Table = BTreeMap<(String, String), String>;
 
 pub(crate) struct Spec {
@@ -12,7 +12,7 @@ pub(crate) struct Spec {
 }
 
 impl Spec {
-    /// Reads the page, and checks that the generator knows every row and column.
+    /// Parses the specification, and checks that the generator knows every row and column.
     pub(crate) fn read() -> Self {
         let page = tests::sources::read("docs/semantics.md");
         let operations = table(&page, "## Operations by keyspace kind");

@@ -3,16 +3,17 @@
 //! A step refers to earlier steps only by relative position, so any subsequence of steps is valid.
 //! Shrinking relies on that.
 
-/// Keys in one sequence. There are few, so that they are reused after deletion and expiry.
+/// The number of keys in one sequence. It is small so that keys are reused after deletion and
+/// expiry.
 pub(crate) const KEYS: usize = 3;
 
 pub(crate) const HOUR_MS: u64 = 3_600_000;
 pub(crate) const MAX_TTL_MS: u64 = 2 * HOUR_MS;
 
-/// The only TTL that passes during a run. The runner waits for it before the next step.
+/// The only TTL that expires during a run. The runner waits for the expiry before the next step.
 pub(crate) const SHORT_TTL_MS: u64 = 150;
 
-/// The cluster's `--gc-after`.
+/// The cluster's `--gc-after` setting.
 pub(crate) const GC_AFTER_MS: u64 = 1000;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -48,7 +49,7 @@ pub(crate) struct Keyspace {
 }
 
 impl Keyspace {
-    /// Keyspaces in which every two settings occur together.
+    /// Returns keyspaces that cover every pair of settings.
     pub(crate) fn all() -> Vec<Self> {
         use Kind::{Linearizable, Newest, Siblings};
         let modes = [
@@ -72,7 +73,7 @@ impl Keyspace {
         settings.enumerate().map(keyspace).collect()
     }
 
-    /// The TTL of a write that names none; 0 means no expiry.
+    /// Returns the TTL of a write that does not specify one. 0 means no expiry.
     pub(crate) fn default_ttl_ms(&self) -> u64 {
         match self.ttl {
             TtlPolicy::None => 0,
@@ -81,7 +82,7 @@ impl Keyspace {
         }
     }
 
-    /// The arguments of `kvctl` that create it.
+    /// Returns the `kvctl` arguments that create the keyspace.
     pub(crate) fn create_args(&self) -> Vec<&str> {
         let flags = [
             (self.kind == Kind::Newest, ["--conflicts", "newest"]),
@@ -114,14 +115,14 @@ pub(crate) enum Op {
     Load,
     Backup,
     Restore,
-    /// Sends an earlier write with a request ID again.
+    /// Resends an earlier write that had a request ID.
     Resend,
     /// Waits until the key's tombstone is collected, if it has no value.
     Collect,
 }
 
 impl Op {
-    /// The rows of the specification.
+    /// The operations that have a row in the specification.
     pub(crate) const SPECIFIED: [Self; 15] = {
         use Op::*;
         [
@@ -149,8 +150,8 @@ impl Transport {
         ["HTTP", "gRPC", "kvctl"][self as usize]
     }
 
-    /// Whether a client can send the option at all. Any header or flag can be sent, but a gRPC
-    /// message has fixed fields.
+    /// Returns whether a client can send the option at all. Any header or flag can be sent, but a
+    /// gRPC message has fixed fields.
     pub(crate) fn can_send(self, op: Op, option: Opt) -> bool {
         self != Self::Grpc
             || match op {
@@ -234,7 +235,7 @@ impl Setting {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum IdForm {
     Random,
-    /// All from one millisecond, in descending order.
+    /// UUIDv7 values from the same millisecond, in descending order.
     UuidV7,
     /// A client ID and the next sequence number.
     Sequence,

@@ -1,4 +1,4 @@
-//! Contexts and stored clocks stay small, and never at the cost of safety.
+//! Tests that causal contexts and stored clocks stay small without compromising safety.
 
 use super::fixture::{BLIND, Key, Reply, configure, create, kill_replicas, now_ms, ready, start};
 use std::path::PathBuf;
@@ -7,7 +7,7 @@ use tests::process::{Cluster, Node, ok, start_all};
 use tests::size;
 use tests::topology::{wait_until_all_up, wait_until_healed, wait_until_level_active};
 
-/// A clock with more entries than this is due for retirement.
+/// The clock size above which actors are due for retirement.
 const CLOCK_ENTRIES_MAX: usize = 12;
 
 fn wait_for_retirement(cluster: &Cluster, key: &Key) {
@@ -29,7 +29,8 @@ fn chained_puts_keep_a_small_context() {
     let puts = size(400, 100_000);
     let mut last = key.put(0, "0", &[BLIND]);
     for put in 1..=puts {
-        // The first half goes through one node, and the second through all in turn.
+        // The first half of the puts goes through one node, and the second half rotates through all
+        // nodes.
         let via = if put < puts / 2 { 0 } else { put % 4 };
         last = key.put(via, &put.to_string(), &[last.context()]).expect_small_context();
     }
@@ -166,7 +167,7 @@ fn no_actor_is_retired_while_a_replica_with_an_old_value_is_away() {
         ok(cluster.kvctl(&["hints", "drop", "--for", "n3", "--node", holder, "--yes"]));
     }
     let until_ms = now_ms() + 4000; // four times --gc-after
-    eventually("garbage collection to have had its chance", || {
+    eventually("tombstone collection to have had time to run", || {
         let clock = cluster.copy(0, "n1", b"replaced").clock;
         assert!(clock.split_whitespace().count() > CLOCK_ENTRIES_MAX, "{clock}");
         (now_ms() > until_ms).then_some(())
@@ -180,8 +181,8 @@ fn no_actor_is_retired_while_a_replica_with_an_old_value_is_away() {
     deleted.get_all(2).expect(404);
 }
 
-/// `KVD_OLD` names the `kvd` of a release with counters. Without it, this build stands in for one
-/// at protocol level 2.
+/// `KVD_OLD` is the path of the `kvd` binary of a release with counters. If it is unset, this build
+/// runs at protocol level 2 instead.
 #[test]
 fn keys_that_grew_at_a_fallback_before_an_upgrade_are_writable_after_it() {
     let old = std::env::var_os("KVD_OLD").filter(|path| !path.is_empty()).map(PathBuf::from);
@@ -195,7 +196,7 @@ fn keys_that_grew_at_a_fallback_before_an_upgrade_are_writable_after_it() {
     });
     let [put, deleted, counter] = &keys;
     let (replicas, fallbacks) = kill_replicas(&mut cluster, put);
-    // An older release refuses these writes at some point, which is what leaves the keys stuck.
+    // An older release eventually rejects these writes, which leaves the keys unwritable.
     for key in [put, deleted] {
         for _ in 0..size(200, 4200) {
             key.send(fallbacks[0], ("PUT", ""), &[], b"old");

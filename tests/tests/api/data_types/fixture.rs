@@ -11,18 +11,19 @@ use tests::topology::{wait_until_all_up, wait_until_healed, wait_until_level_act
 /// The default `proxy_buffer_size` of nginx. A response with larger headers becomes a 502.
 const HEADER_BYTES_MAX: usize = 4096;
 
-/// The documented bound for the context of a key with one value.
+/// The documented maximum length of the context of a key with one value.
 const CONTEXT_CHARS_MAX: usize = 512;
 
-/// A keyspace in which a single replica serves every request, even if it is isolated.
+/// Flags for a keyspace in which a single replica serves every request, even if it is isolated.
 pub(crate) const LOCAL: &str = "--mode strict --r 1 --w 1";
 
-/// The header of a write that has seen nothing.
+/// The header of a blind write: an empty context.
 pub(crate) const BLIND: (&str, &str) = ("kvd-context", "kvc1.");
 
 pub(crate) const HOUR_MS: u64 = 3_600_000;
 
-/// Collects garbage within seconds, so that it happens during the tests.
+/// Configures a node to collect tombstones within seconds, so that collection runs during the
+/// tests.
 pub(crate) fn configure(node: &mut Node) {
     node.env.push(("KVD_GC_AFTER", "1s".into()));
     node.env.push(("KVD_CONNECTS_PER_SECOND_MAX", "1000000".into()));
@@ -49,14 +50,15 @@ pub(crate) fn create(cluster: &Cluster, keyspace: &str, flags: &str) {
     ok(cluster.kvctl(&["check", "--require", "no-ops", "--wait"]));
 }
 
-/// Cuts n3 off from n1 and n2, and waits until both sides have noticed.
+/// Partitions n3 from n1 and n2, and waits until both sides have detected it.
 pub(crate) fn isolate_n3(net: &Net, cluster: &Cluster) {
     net.split(&[0, 1], &[2]);
     cluster.wait_until_up(0, &["n1", "n2"]);
     cluster.wait_until_up(2, &["n3"]);
 }
 
-/// Kills the key's replicas, and waits until the fallbacks have noticed. Returns both groups.
+/// Kills the key's replicas, and waits until the fallbacks have detected it. Returns the indexes of
+/// the replicas and of the fallbacks.
 pub(crate) fn kill_replicas(cluster: &mut Cluster, key: &Key) -> (Vec<usize>, Vec<usize>) {
     let (replicas, fallbacks) = key.locate(cluster);
     replicas.iter().for_each(|at| cluster.nodes[*at].kill());
@@ -78,7 +80,7 @@ pub(crate) fn wait_until_past(time_ms: u64) {
     eventually("an expiry time to pass", || (now_ms() > time_ms).then_some(()));
 }
 
-/// Runs two requests at the same time.
+/// Runs two requests concurrently.
 pub(crate) fn race<A: Send, B>(
     one: impl FnOnce() -> A + Send,
     other: impl FnOnce() -> B,
@@ -121,7 +123,7 @@ impl Reply {
         self.value().parse().unwrap()
     }
 
-    /// The sorted values in the response to a get.
+    /// Returns the sorted values in the response to a get.
     #[track_caller]
     pub(crate) fn values(&self) -> Vec<String> {
         use base64::{Engine, engine::general_purpose::STANDARD};
@@ -137,14 +139,14 @@ impl Reply {
         values
     }
 
-    /// The expiry time of the only value, or `None` if it never expires.
+    /// Returns the expiry time of the only value, or `None` if it never expires.
     #[track_caller]
     pub(crate) fn expiry_ms(&self) -> Option<u64> {
         self.value();
         self.0.header("kvd-expires-at-ms").parse().ok()
     }
 
-    /// The header that passes this response's context to a write.
+    /// Returns the header that passes this response's context to a write.
     pub(crate) fn context(&self) -> (&'static str, &str) {
         ("kvd-context", self.0.header("kvd-context"))
     }
@@ -167,7 +169,8 @@ impl Reply {
 
 type Headers<'a> = &'a [(&'a str, &'a str)];
 
-/// One key. The first argument of each request is the position of the node that receives it.
+/// A handle for requests on one key. The first argument of each request is the index of the node
+/// that receives it.
 pub(crate) struct Key {
     pub(crate) keyspace: String,
     pub(crate) name: String,
@@ -180,7 +183,7 @@ impl Key {
         Self { keyspace: keyspace.into(), name: name.into(), addresses }
     }
 
-    /// The positions of the key's replicas, and of the other nodes.
+    /// Returns the indexes of the key's replicas, and those of the other nodes.
     pub(crate) fn locate(&self, cluster: &Cluster) -> (Vec<usize>, Vec<usize>) {
         let request =
             LocateRequest { keyspace: self.keyspace.clone(), key: self.name.clone().into() };
@@ -193,7 +196,7 @@ impl Key {
         (0..cluster.nodes.len()).partition(is_replica)
     }
 
-    /// Sends any request. Its timeout is long unless `query` sets one.
+    /// Sends an arbitrary request, with a long timeout unless `query` sets one.
     pub(crate) fn send(
         &self,
         via: usize,
@@ -211,7 +214,7 @@ impl Key {
         self.send(via, ("GET", ""), &[], b"")
     }
 
-    /// Reads all three replicas.
+    /// Reads the key from all three replicas.
     pub(crate) fn get_all(&self, via: usize) -> Reply {
         self.send(via, ("GET", "r=3"), &[], b"")
     }
@@ -240,7 +243,7 @@ impl Key {
         self.send(via, ("PATCH", ""), &[("kvd-ttl", ttl)], b"")
     }
 
-    /// The values as gRPC reports them.
+    /// Returns the key's values as gRPC reports them.
     pub(crate) fn siblings(&self, cluster: &Cluster) -> Vec<Sibling> {
         let (keyspace, key) = (self.keyspace.clone(), self.name.clone().into());
         let request = GetRequest { keyspace, key, timeout_ms: 30_000, ..GetRequest::default() };
@@ -248,7 +251,7 @@ impl Key {
         cluster.block_on(async { client.kv().get(request).await }).unwrap().into_inner().siblings
     }
 
-    /// The number of entries in the largest clock that any node stores for the key.
+    /// Returns the number of entries in the largest clock that any node stores for the key.
     pub(crate) fn clock_entries(&self, cluster: &Cluster) -> usize {
         let entries = |node: &Node| {
             let copy = cluster.copy_in(&self.keyspace, 0, &node.name, self.name.as_bytes());

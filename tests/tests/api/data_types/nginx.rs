@@ -14,7 +14,7 @@ const PROGRAM: &str = "/usr/sbin/nginx";
 pub(crate) const NGINX: Requirement =
     Requirement { name: "a load balancer", probe: || tools(&[PROGRAM]) };
 
-/// The user and group `nobody`.
+/// The user and group ID of `nobody`.
 const NOBODY: u32 = 65534;
 
 /// A response header with the number of bytes that nginx sent in each of its attempts. The

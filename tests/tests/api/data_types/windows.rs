@@ -75,7 +75,7 @@ fn windows_from_both_sides_of_a_partition_merge_only_if_they_overlap() {
         one_of_three("replicating a window before it ends", || {
             stale.delete(0, &[]);
             stale.add(0, 100, &[ttl("2s")]).expect(200);
-            (stale.get_all(0).status() == 200).then_some(()).ok_or("it ended first".into())
+            (stale.get_all(0).status() == 200).then_some(()).ok_or("the window ended first".into())
         });
         net.split(&[0, 1], &[2]);
         successive.add(2, 100, &[ttl("100ms")]).expect(200);

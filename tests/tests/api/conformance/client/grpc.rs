@@ -1,4 +1,4 @@
-//! Requests over gRPC.
+//! Sends conformance requests over gRPC.
 
 use super::{TIMEOUT_MS, failed};
 use crate::api::conformance::request::{Action, Condition, Request, Response, Value};
@@ -103,7 +103,7 @@ fn put_request(request: &Request, index: usize) -> v1::PutRequest {
     }
 }
 
-/// Two puts, then a get.
+/// Sends a batch of two puts, followed by a batch of one get.
 async fn batch(client: &Client, request: &Request) -> Result<Vec<Response>, String> {
     let (puts, timeout_ms) = (vec![put_request(request, 0), put_request(request, 1)], TIMEOUT_MS);
     let reply = client.kv().put_many(v1::PutManyRequest { puts, timeout_ms }).await;

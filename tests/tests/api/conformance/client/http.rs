@@ -1,4 +1,4 @@
-//! Requests over HTTP.
+//! Sends conformance requests over HTTP.
 
 use super::{
     ERRORS, TIMEOUT_MS, base64, failed, json_bytes, json_context, json_key, json_lines,

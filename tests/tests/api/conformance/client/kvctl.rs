@@ -1,4 +1,4 @@
-//! Requests through kvctl.
+//! Sends conformance requests through kvctl.
 
 use super::{
     base64, failed, json_bytes, json_context, json_key, json_lines, json_number, ttl_text,
@@ -15,7 +15,7 @@ use tests::process::{Kvctl, run, text};
 /// The exit code of a bulk command in which only some keys failed.
 const PARTIAL_FAILURE: i32 = 12;
 
-/// Returns the responses and the standard output.
+/// Runs kvctl and returns the responses and the standard output.
 pub(super) fn send(
     dir: &Path,
     address: &str,
@@ -167,7 +167,8 @@ fn unix_ms(rfc3339: &str) -> u64 {
     (time.unix_timestamp_nanos() / 1_000_000) as u64
 }
 
-/// Bulk commands report failed keys on standard output, and all others use standard error.
+/// Parses the error of a failed command. Bulk commands report failed keys on standard output, and
+/// all others use standard error.
 fn of_error(output: &Output) -> Result<Response, String> {
     let printed = format!("{}\n{}", text(&output.stdout), text(&output.stderr));
     let documents = [text(&output.stdout), text(&output.stderr)].map(|stream| {

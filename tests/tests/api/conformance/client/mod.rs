@@ -41,7 +41,7 @@ pub(crate) struct Clients {
     grpc: Vec<Client>,
     http: Vec<Connection>,
     runtime: Runtime,
-    /// The home directory of kvctl, and the place for backups.
+    /// The directory used as kvctl's home and for backups.
     dir: TempDir,
     last_output: Bytes,
     foreign_context: Bytes,
@@ -49,7 +49,7 @@ pub(crate) struct Clients {
 
 impl Clients {
     pub(crate) fn connect(addresses: &[String]) -> Self {
-        // With a thread of its own, to answer HTTP/2 pings while this one waits for kvctl.
+        // Use a worker thread, so that HTTP/2 pings are answered while this thread waits for kvctl.
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let (mut grpc, mut http, mut foreign_context) = (Vec::new(), Vec::new(), Bytes::new());
         // A node closes a connection that does not send its first request promptly.
@@ -83,12 +83,12 @@ impl Clients {
         }
     }
 
-    /// The standard output of the last kvctl command.
+    /// Returns the standard output of the last kvctl command.
     pub(crate) fn last_output(&self) -> Bytes {
         self.last_output.clone()
     }
 
-    /// A valid context that belongs to none of the tested keys.
+    /// Returns a valid context that belongs to none of the tested keys.
     pub(crate) fn foreign_context(&self) -> Bytes {
         self.foreign_context.clone()
     }
@@ -121,7 +121,7 @@ impl Clients {
         }
     }
 
-    /// The positions of all nodes, with the key's replicas first.
+    /// Returns the indexes of all nodes, with the key's replicas first.
     pub(crate) fn preference_list(&self, keyspace: &str, key: &str) -> Vec<usize> {
         let locate = LocateRequest { keyspace: keyspace.into(), key: key.to_owned().into() };
         let reply = self.runtime.block_on(self.grpc[0].admin().locate(locate)).unwrap();
@@ -162,7 +162,8 @@ impl Clients {
     }
 }
 
-/// The response for an error. `has_status` checks the transport's own status against the table.
+/// Builds the response for an error. `has_status` checks the transport's own status against
+/// [`ERRORS`].
 fn failed(
     (code, outcome): (&str, &str),
     message: String,
@@ -180,7 +181,7 @@ fn failed(
     Ok(Response { status, message, ..Response::default() })
 }
 
-/// The bytes in a JSON field, which is either text or base64.
+/// Decodes a JSON field that is either text or base64.
 fn json_bytes(document: &serde_json::Value, field: &str) -> Option<Bytes> {
     use base64::Engine;
     match document[format!("{field}_b64")].as_str() {
@@ -199,7 +200,7 @@ fn json_context(document: &serde_json::Value) -> Option<Bytes> {
     document["context"].as_str().and_then(proto::context::from_text)
 }
 
-/// A number that may be written as a string.
+/// Parses a JSON number that may be encoded as a string.
 fn json_number(field: &serde_json::Value) -> Option<u64> {
     field.as_u64().or_else(|| field.as_str()?.parse().ok())
 }

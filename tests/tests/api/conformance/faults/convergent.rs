@@ -1,4 +1,4 @@
-//! Counters and sessions in siblings and newest-wins keyspaces, checked after the cluster has healed.
+//! Counters and sessions in siblings and LWW keyspaces, checked after the cluster has recovered.
 
 use super::{Client, Exchange, number, status};
 use std::sync::Mutex;
@@ -8,18 +8,18 @@ use std::time::Duration;
 use tests::http::Answer;
 use tests::process::text;
 
-/// The first two keep siblings, with a sloppy and a strict quorum.
+/// The keyspaces under test. The first two keep siblings, with a sloppy and a strict quorum.
 const KEYSPACES: [&str; 3] = ["default", "strict", "newest"];
 
 /// The documented bound for the context of a key with one value.
 const CONTEXT_CHARS_MAX: usize = 512;
 
-/// The pause before each request. It limits the load, and synchronizes nothing.
+/// The pause before each request. It only limits the load and is not used for synchronization.
 const THINK_TIME: Duration = Duration::from_millis(10);
 
 #[derive(Default)]
 pub(super) struct Workload {
-    /// The number of the session that is being written, and so touched.
+    /// The number of the session that is currently being written and touched.
     current_session: AtomicUsize,
     /// The path and the final value of each session in which no write had an unknown outcome.
     sessions: Mutex<Vec<(String, Option<String>)>>,
@@ -30,7 +30,8 @@ pub(super) struct Workload {
 #[derive(Default)]
 struct Counter {
     acknowledged: AtomicUsize,
-    /// A retry at another replica may count twice, so each attempt counts here.
+    /// The number of attempts with an unknown outcome. Each counts separately, because a retry at
+    /// another replica may be applied twice.
     unknown: AtomicUsize,
 }
 
@@ -129,7 +130,7 @@ impl Workload {
         }
     }
 
-    /// Every counter is within its bounds, and every session is as its last write left it.
+    /// Checks that every counter is within its bounds and every session reflects its last write.
     pub(super) fn check(&self, observer: &mut Client) {
         for (counter, keyspace) in self.counters.iter().zip(KEYSPACES) {
             let acknowledged = counter.acknowledged.load(Ordering::Relaxed);

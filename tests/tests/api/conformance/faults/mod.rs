@@ -1,8 +1,8 @@
 //! Concurrent clients in every kind of keyspace, while nodes pause, lose links, crash and restart.
 //!
-//! The sibling and newest-wins histories go to the checkers in `tests::check`. The linearizable clients
-//! here retry as the manual prescribes, through any node. `convergent` adds counters and sessions in the
-//! other keyspace kinds.
+//! The checkers in `tests::check` verify the sibling and LWW histories. The linearizable clients
+//! here retry through any node, as the manual prescribes. `convergent` adds counters and sessions
+//! in the other keyspace kinds.
 
 mod convergent;
 
@@ -24,7 +24,7 @@ const NODES: [&str; 5] = ["n1", "n2", "n3", "n4", "n5"];
 /// Registers and counters move to a new key after this many requests, to keep the search short.
 const REQUESTS_PER_KEY: usize = 60;
 
-/// The linearizable requests that begin during a fault, and again after it.
+/// The number of linearizable requests to start during a fault, and again after it.
 const REQUESTS_PER_PHASE: usize = 120;
 
 /// The documented limit for the headers of a response, even during a fault.
@@ -66,7 +66,7 @@ struct Exchange {
     answered: Duration,
     /// The definite response, if an attempt received one.
     answer: Option<Answer>,
-    /// The attempts with an unknown outcome.
+    /// The number of attempts with an unknown outcome.
     unknown_attempts: usize,
 }
 
@@ -80,7 +80,7 @@ struct Client<'a> {
     shared: &'a Shared,
     rng: Rng,
     runtime: tokio::runtime::Runtime,
-    /// The first half of its request IDs.
+    /// The client ID, which forms the first half of each request ID.
     id: u64,
     sequence: u64,
 }
@@ -92,7 +92,7 @@ impl<'a> Client<'a> {
         Self { shared, id: rng.bits(), rng, runtime, sequence: 0 }
     }
 
-    /// The index of the key for the next request, or `None` when the run is over.
+    /// Returns the index of the key for the next request, or `None` when the run is over.
     fn next_key(&self) -> Option<usize> {
         let requests = self.shared.requests.fetch_add(1, Ordering::Relaxed);
         (!self.shared.is_over.load(Ordering::Relaxed)).then_some(requests / REQUESTS_PER_KEY)
@@ -144,7 +144,7 @@ impl<'a> Client<'a> {
         Exchange { sent, answered: self.shared.began.elapsed(), answer: None, unknown_attempts }
     }
 
-    /// Gets, deletes, and unconditional and conditional puts of unique numbers.
+    /// Sends gets, deletes, and unconditional and conditional puts of unique numbers.
     fn use_registers(mut self) -> Vec<(usize, Step)> {
         let (mut steps, mut last_read) = (Vec::new(), None::<(usize, u64, String)>);
         while let Some(key) = self.next_key() {
@@ -205,7 +205,7 @@ impl<'a> Client<'a> {
 
     fn get(&mut self, path: &str) -> Exchange {
         let attempt = || Some(self.request("GET", path, None, "")).filter(|it| it.answer.is_some());
-        eventually("a majority to answer", attempt)
+        eventually("a majority to respond", attempt)
     }
 }
 
@@ -284,7 +284,7 @@ fn start_loads(cluster: &Cluster, seed: u64) -> Vec<Load> {
             sessions: 4,
             per_second: Some(60),
             in_batches: true,
-            // A retry in a newest-wins keyspace is a second write, which the checker does not model.
+            // A retry in an LWW keyspace is a second write, which the checker does not model.
             tries: if keyspace == "newest" { 1 } else { 2 },
             ..Options::default()
         };
@@ -336,10 +336,10 @@ fn check_registers(steps: &[(usize, Step)]) {
     }
 }
 
-/// Every acknowledged add has a sum of its own, sums follow real time, and the total counts each add
-/// at most once.
+/// Checks that every acknowledged increment returned a distinct sum, that sums follow real-time
+/// order, and that the total counts each increment at most once.
 fn check_counters(adds: &[(usize, Exchange)], observer: &mut Client) {
-    assert!(adds.iter().filter(|(_, add)| add.answer.is_some()).count() >= 20, "too few adds");
+    assert!(adds.iter().filter(|(_, add)| add.answer.is_some()).count() >= 20, "too few increments succeeded");
     for key in adds.iter().map(|(key, _)| *key).collect::<BTreeSet<_>>() {
         let of_key = || adds.iter().filter(|it| it.0 == key).map(|(_, add)| add);
         let mut acknowledged: Vec<_> = of_key().filter_map(|it| Some((number(it)?, it))).collect();
@@ -358,7 +358,7 @@ fn check_counters(adds: &[(usize, Exchange)], observer: &mut Client) {
     }
 }
 
-/// No two acquisitions are closer than the TTL, and revisions follow their order.
+/// Checks that no two acquisitions are closer than the TTL, and that revisions follow their order.
 fn check_locks(acquired: Vec<Exchange>) {
     assert!(acquired.len() >= 3, "the lock was acquired only {} times", acquired.len());
     let revision = |it: &Exchange| it.answer.as_ref()?.header("kvd-revision").parse::<u64>().ok();
@@ -377,7 +377,7 @@ fn check_locks(acquired: Vec<Exchange>) {
     }
 }
 
-/// A lock that all replicas hold when they crash expires within the documented bounds.
+/// Checks that a lock expires within the documented bounds after all of its replicas crash.
 fn check_expiry_after_restart(cluster: &mut Cluster, observer: &mut Client) {
     const TTL: Duration = Duration::from_secs(3);
     let put = eventually("the lock to be acquired", || {

@@ -1,4 +1,4 @@
-//! Requests through nginx, and what their responses prove.
+//! A client that sends requests through nginx and classifies their outcomes.
 
 use crate::api::data_types::fixture::{Reply, now_ms};
 use crate::api::data_types::nginx::ATTEMPTS_HEADER;
@@ -9,7 +9,7 @@ use std::time::Duration;
 use tests::http::ask;
 use tests::random_bytes;
 
-/// The pause before each request. It limits the load, and synchronizes nothing.
+/// The pause before each request. It only limits the load and is not used for synchronization.
 const THINK_TIME: Duration = Duration::from_millis(15);
 
 pub(super) struct Client {

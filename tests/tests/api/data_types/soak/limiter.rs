@@ -8,15 +8,15 @@ use std::ops::RangeInclusive;
 const WINDOW: &str = "1s";
 const WINDOW_MS: u64 = 1000;
 
-/// How long an add with an unknown outcome can matter: its deadline, and then its own window and
-/// the one that this window merges with.
+/// How long an increment with an unknown outcome can affect results: its deadline, plus its own
+/// window and the window that it merges with.
 const DOUBT_MS: u64 = 2000 + 2 * WINDOW_MS;
 
-/// How late a linearizable window may end: N + 2 seconds after the restart of a replica and a new
-/// TTL, for each of the key's replicas.
+/// The maximum delay of the end of a linearizable window: for each of the key's replicas, N + 2
+/// seconds after its restart plus a new TTL.
 const EXPIRY_DELAY_MS: u64 = 3 * (5000 + WINDOW_MS);
 
-/// An add, followed by the get with which a limiter finds out when the window ends.
+/// An increment, followed by the get that tells the limiter when the window ends.
 pub(super) struct Call {
     add: Exchange,
     get: Exchange,
@@ -31,14 +31,14 @@ pub(super) fn run(client: &Client, keyspace: &str) -> Vec<Call> {
     calls
 }
 
-/// An add that may have been applied at some time in this interval.
+/// An increment that may have been applied at any time in an interval.
 struct Add {
     from_ms: u64,
     to_ms: u64,
     is_acknowledged: bool,
 }
 
-/// The adds of all clients, sorted by the time they were sent.
+/// The increments of all clients, sorted by the time they were sent.
 struct Adds {
     sorted: Vec<Add>,
     longest_ms: u64,
@@ -66,16 +66,17 @@ impl Adds {
         sent.filter(move |add| add.to_ms >= from_ms)
     }
 
-    /// The highest sum at `now_ms` of a window that started no earlier than `start_ms`. The add that
-    /// started it may have missed concurrent adds, whose window then merged with its own.
+    /// Returns the highest possible sum at `now_ms` of a window that started no earlier than
+    /// `start_ms`. The increment that started it may have missed concurrent increments, whose
+    /// window then merged with its own.
     fn at_most(&self, start_ms: u64, now_ms: u64) -> i64 {
         let creators = self.overlapping(start_ms..=start_ms);
         let first_ms = creators.map(|add| add.from_ms).min().unwrap_or(start_ms);
         self.overlapping(first_ms..=now_ms).count() as i64
     }
 
-    /// The lowest sum at `now_ms` of the window that started at `start_ms`, or `None` if no add can
-    /// have started it.
+    /// Returns the lowest possible sum at `now_ms` of the window that started at `start_ms`, or
+    /// `None` if no increment can have started it.
     fn at_least(&self, start_ms: u64, now_ms: u64) -> Option<i64> {
         let created_ms = self.overlapping(start_ms..=start_ms).map(|add| add.to_ms).max()?;
         let is_inside = |add: &&Add| add.from_ms > created_ms && add.to_ms < now_ms;
@@ -127,6 +128,6 @@ pub(super) fn check(clients: &[Vec<Call>], is_linearizable: bool) -> String {
         adds.sorted.len() - acknowledged,
         ends.len()
     );
-    assert!(ends.len() >= 2, "too little happened: {summary}");
+    assert!(ends.len() >= 2, "too few windows: {summary}");
     summary
 }

@@ -9,20 +9,20 @@ use tests::rng::Rng;
 const TTL: &str = "1500ms";
 const TTL_MS: u64 = 1500;
 
-/// What one client did in its keyspace.
+/// The activity of one session store client in its keyspace.
 #[derive(Default)]
 pub(super) struct Store {
     sessions: usize,
     touches: usize,
-    /// Reads that found a session only because it had been touched.
+    /// The number of reads that found a session only because it had been touched.
     extended_reads: usize,
     expired: usize,
-    /// Sessions that the client gave up because the outcome of a write was unknown.
+    /// The number of sessions that were abandoned because the outcome of a write was unknown.
     abandoned: usize,
     signed_out: Vec<String>,
 }
 
-/// What the client knows about a session.
+/// The expected state of a session.
 #[derive(Debug)]
 struct Session {
     path: String,
@@ -32,7 +32,7 @@ struct Session {
     expiry_ms: RangeInclusive<u64>,
     /// The latest expiry time that the value could have without a touch.
     untouched_expiry_ms: u64,
-    /// The earliest expiry time of a touch in doubt, which may still take effect.
+    /// The earliest expiry time set by an indeterminate touch, which may still take effect.
     doubtful_expiry_ms: Option<u64>,
 }
 
@@ -46,7 +46,7 @@ pub(super) fn run(client: &Client, keyspace: &str, mut rng: Rng) -> Store {
             let path = format!("{keyspace}/{name}");
             for (method, headers) in [("PATCH", &[ttl(TTL)][..]), ("GET", &[])] {
                 let late = client.send((method, &path), headers, "");
-                assert!(matches!(late.status(), None | Some(404)), "{path} is back: {late:?}");
+                assert!(matches!(late.status(), None | Some(404)), "{path} was resurrected: {late:?}");
             }
         }
     }
@@ -122,7 +122,8 @@ impl Store {
         true
     }
 
-    /// Checks that no session has returned and that the run exercised something. Returns a summary.
+    /// Checks that no deleted session was resurrected and that at least one touch succeeded.
+    /// Returns a summary.
     pub(super) fn check_after_healing(&self, cluster: &Cluster, keyspace: &str) -> String {
         for name in &self.signed_out {
             Key::new(cluster, keyspace, name).get_all(0).expect(404);
@@ -133,13 +134,14 @@ impl Store {
              {touches} touches, {extended_reads} reads after the original expiry",
             signed_out.len()
         );
-        assert!(*touches > 0, "too little happened in {keyspace}: {summary}");
+        assert!(*touches > 0, "no touch succeeded in {keyspace}: {summary}");
         summary
     }
 }
 
 impl Session {
-    /// The session after a put, unless its outcome is unknown or it may have been stored twice.
+    /// Returns the session's state after a put, or `None` if the outcome is unknown or the put may
+    /// have been stored twice.
     fn written(path: &str, value: &str, put: &Exchange) -> Option<Self> {
         let reply = put.reply.as_ref().filter(|_| !put.is_in_doubt)?;
         assert_eq!(reply.status(), 204, "{path}: {put:?}");
@@ -180,7 +182,7 @@ impl Session {
         assert!(is_right, "wrong response for {self:?}: {touch:?}");
     }
 
-    /// Adds the expiry times that a touch may have set.
+    /// Widens the range of possible expiry times to include those that a touch may have set.
     fn widen(&mut self, touch: &Exchange) {
         let (earliest_ms, mut latest_ms) = (touch.sent_ms + TTL_MS, touch.answered_ms + TTL_MS);
         if touch.is_in_doubt {
