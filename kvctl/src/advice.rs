@@ -1,18 +1,19 @@
-//! Commands that users are told to type. They lead where this command went: what said so by flags is
-//! said again.
+//! Builds the commands that messages suggest. A suggested command repeats the connection flags of
+//! the current command, so that it reaches the same cluster.
 
 use crate::args::{Cli, Global};
 use clap::Parser;
 use proto::shell::quoted;
 use std::path::Path;
 
-/// Commands that go by `--keyspace`.
+/// Commands that use `--keyspace`.
 const OF_A_KEYSPACE: [&str; 19] = [
     "get", "put", "delete", "exists", "incr", "touch", "ls", "sadd", "srem", "smembers",
     "siblings", "resolve", "edit", "locate", "load", "dump", "bench", "ring", "quorum",
 ];
 
-/// A command, or words that end with one behind a colon, with the flags it needs here.
+/// Adds the current connection flags to a suggested command. `text` is either the command or a
+/// sentence that ends with a colon and the command.
 pub(crate) fn here(text: &str) -> String {
     let at = match text.find(": kvctl ") {
         _ if text.starts_with("kvctl ") => 0,
@@ -24,22 +25,23 @@ pub(crate) fn here(text: &str) -> String {
     words.to_owned() + &with_flags(command, &typed.unwrap_or_default())
 }
 
-/// The command that runs, for a shell, with one flag more.
+/// Returns the current command line, quoted for a shell, with `flag` added.
 pub(crate) fn again(flag: &str) -> String {
     again_of(std::env::args_os().map(|arg| arg.to_string_lossy().into_owned()), flag)
 }
 
 fn again_of(args: impl Iterator<Item = String>, flag: &str) -> String {
-    // Whoever was told that nobody can be asked need not say so where nothing is asked.
+    // `--no-input` is redundant once the added flag has removed the need for a prompt.
     let kept = args.skip(1).filter(|arg| arg != "--no-input");
     let mut words: Vec<String> = kept.map(|arg| quoted(&arg)).collect();
-    // Behind `--` it would be no flag.
+    // After `--`, the flag would be parsed as a positional argument.
     let end = words.iter().position(|word| word == "--").unwrap_or(words.len());
     words.insert(end, flag.to_owned());
     "kvctl ".to_owned() + &words.join(" ")
 }
 
-/// `command` with those of the flags that say where to go and that it does not have itself.
+/// Returns `command` with the connection and keyspace flags from `typed` that it does not already
+/// have.
 fn with_flags(command: &str, typed: &Global) -> String {
     let rest = command.strip_prefix("kvctl ").unwrap_or(command);
     let words: Vec<&str> = rest.split(' ').collect();
@@ -99,7 +101,8 @@ mod tests {
         );
     }
 
-    /// Words before `kvctl` that speak of the program, and tell nobody to run it.
+    /// Words that, before `kvctl`, show that the text refers to the program and is not a command to
+    /// run.
     const OF_THE_PROGRAM: [&str; 4] = ["a", "this", "newer", "one"];
 
     fn is_incomplete(error: &clap::Error) -> bool {

@@ -1,4 +1,5 @@
-//! A change as plan files and scripts have it, and as the contract has it.
+//! The JSON representation of a cluster change, used in plan files and output, and its conversion
+//! to and from protobuf.
 
 use crate::error::Failure;
 use crate::keyspace::{mode_from_name, mode_name};
@@ -7,7 +8,7 @@ use proto::v1::{self, Keyspace, NewMember, Rebalance, RemoveNode, SetKeyspace, S
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// One thing that is wanted otherwise: `{"add":{"name":"n4",…}}`.
+/// A single requested cluster change, such as `{"add":{"name":"n4",…}}`.
 #[derive(Clone, Debug, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub(crate) enum Change {
@@ -35,7 +36,7 @@ pub(crate) enum Change {
         mode: String,
         value_bytes_max: u32,
         compression: i32,
-        /// Not in plans of earlier releases.
+        /// The conflict resolution policy. Absent from plans written by earlier releases.
         #[serde(default)]
         conflicts: i32,
         #[serde(default)]
@@ -67,7 +68,7 @@ pub(crate) enum Change {
     },
 }
 
-/// A node to be. An empty zone and a weight of 0 are for the cluster to fill in.
+/// A node to add. If the zone is empty or the weight is 0, the cluster chooses the value.
 #[derive(Clone, Debug, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Member {
@@ -78,8 +79,8 @@ pub(crate) struct Member {
 }
 
 impl Change {
-    /// Whether it takes no more than a plan to change it back: a node that was removed has to be
-    /// started anew first, and nothing brings back what a keyspace held.
+    /// Returns whether applying another plan is enough to revert this change. A removed node would
+    /// first have to be restarted blank, and a dropped keyspace's data cannot be recovered.
     pub(crate) fn can_be_undone(&self) -> bool {
         matches!(
             self,
@@ -87,7 +88,8 @@ impl Change {
         )
     }
 
-    /// As the contract has it. Fails only for what somebody wrote into a plan's file.
+    /// Converts the change to protobuf. Fails only if a plan file was edited to contain an invalid
+    /// value.
     pub(crate) fn to_wire(&self) -> Result<v1::Change, Failure> {
         let wanted = match self.clone() {
             Self::Add(member) => Wanted::Add(member.into()),
@@ -140,7 +142,7 @@ impl Change {
         Ok(v1::Change { change: Some(wanted) })
     }
 
-    /// From the contract; none for a change this kvctl has no name for.
+    /// Converts a protobuf change. Returns `None` if this version of kvctl does not recognize it.
     pub(crate) fn of_wire(change: &v1::Change) -> Option<Self> {
         Some(match change.change.clone()? {
             Wanted::Add(member) => Self::Add(member.into()),
@@ -238,7 +240,7 @@ mod tests {
         ]
     }
 
-    /// What a plan says must not change on its way through a file: the digest covers it.
+    /// A change must round-trip through a plan file exactly, because the plan's digest covers it.
     #[test]
     fn every_change_survives_its_json() {
         for wanted in every_change() {

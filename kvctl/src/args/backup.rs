@@ -6,37 +6,38 @@ use std::path::PathBuf;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Backup {
-    /// Write what the cluster holds to a directory; exit 12 if a part could not be read
+    /// Back up the cluster to a directory; exit 12 if some data could not be read
     #[command(after_help = "\
-Every keyspace, unless one is named with --keyspace. Where DIR has an earlier backup of the cluster, only
-what has changed since is read, and files that stay the same are shared by hard links. Each backup is whole
-by itself: to give one up, remove its directory.
+Backs up all keyspaces unless --keyspace is given. If DIR contains an earlier backup of the cluster,
+only the changes since that backup are read, and unchanged files are shared through hard links. Each
+backup is self-contained. To delete a backup, remove its directory.
 
 Examples:
   kvctl backup create backups
   kvctl backup create backups --keyspace default --full")]
     Create {
-        /// Where backups are kept; made if it is not there
+        /// Directory that holds the backups; created if it does not exist
         #[arg(value_name = "DIR")]
         dir: PathBuf,
-        /// Read everything, whatever earlier backups there are
+        /// Create a full backup, ignoring earlier backups
         #[arg(long)]
         full: bool,
     },
     /// List the backups in a directory
     #[command(after_help = "Examples:\n  kvctl backup list backups")]
     List {
-        /// Where backups are kept
+        /// Directory that holds the backups
         #[arg(value_name = "DIR")]
         dir: PathBuf,
     },
-    /// Read a backup and compare its checksums; exit 11 if it is damaged or incomplete
+    /// Verify a backup's checksums; exit 11 if it is corrupt or incomplete
     #[command(after_help = "Examples:\n  kvctl backup verify backups")]
     Verify(Which),
-    /// Store what a backup holds, in the cluster it is of or in another
+    /// Restore a backup into the original cluster or a different one
     #[command(after_help = "\
-Its keys get the values they had, and those deleted since come back; what was made since stays. A keyspace
-that is not there is made as it was. If the command is interrupted, repeat it.
+Keys in the backup are restored to their backed-up values, including keys that were deleted later.
+Keys created after the backup are kept. A missing keyspace is created with its original settings. If
+the restore is interrupted, run it again.
 
 Examples:
   kvctl backup restore backups --yes
@@ -45,11 +46,11 @@ Examples:
     Restore {
         #[command(flatten)]
         which: Which,
-        /// Another keyspace for what is in the one that --keyspace names
+        /// Restore the keyspace selected by --keyspace into this keyspace instead
         #[arg(long, value_name = "NAME")]
         into: Option<String>,
-        /// What to do where the key has values already
-        #[arg(long, value_enum, value_name = "WHAT", default_value_t = OnConflict::Replace)]
+        /// Action to take if a key already has a value
+        #[arg(long, value_enum, value_name = "ACTION", default_value_t = OnConflict::Replace)]
         on_conflict: OnConflict,
         /// Shorten an expiry that exceeds the keyspace's --ttl-max instead of rejecting the key
         #[arg(long)]
@@ -61,13 +62,13 @@ Examples:
     },
 }
 
-/// One backup.
+/// Arguments that select one backup.
 #[derive(Debug, Args)]
 pub(crate) struct Which {
-    /// Where backups are kept, or the directory of one
+    /// Directory that holds the backups, or the directory of a single backup
     #[arg(value_name = "DIR")]
     pub dir: PathBuf,
-    /// As `backup list` names it [default: the newest]
+    /// Backup name, as shown by `backup list` [default: the newest]
     #[arg(long, value_name = "BACKUP")]
     pub backup: Option<String>,
     /// Accept the backup even if this check fails

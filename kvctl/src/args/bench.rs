@@ -7,101 +7,101 @@ use std::time::Duration;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Writes only keys of its own, which begin with kvctl-bench/, and deletes them at the end. If it is
-interrupted they stay; --clean deletes what earlier runs have left. It asks for as much as the
-cluster gives: with --rate it asks for no more than that.
+The benchmark writes only keys that start with kvctl-bench/ and deletes them when it finishes. An
+interrupted run leaves its keys behind; use --clean to delete them. The benchmark saturates the
+cluster unless --rate limits it.
 
-Without --rate each client sends a request when the last one is answered, and latencies are what a
-client waits for an answer. With --rate requests are due at fixed times, and latencies count from
-then: a cluster that stalls makes all requests late that were due meanwhile, as users would find it.
+Without --rate, each client sends its next request as soon as the previous one completes, and
+latency is the response time. With --rate, requests follow a fixed schedule and latency is measured
+from the scheduled time. A stall then counts against every request that was due during it, as it
+would for real users.
 
-Exit 12 if requests failed, 11 if --verify finds a value that is lost, older than it may be, or
-damaged.
+Exits 12 if any request failed, and 11 if --verify finds a lost, stale or corrupt value.
 
 Examples:
-  kvctl bench                                    # half gets, half puts, as fast as 32 clients can
-  kvctl bench b --rate 2000 --for 1m             # 2000 requests a second, 95 % of them gets
+  kvctl bench                                    # 50% gets, 50% puts, 32 clients, no rate limit
+  kvctl bench b --rate 2000 --for 1m             # 2000 requests per second, 95% gets
   kvctl bench put --size 100B-10KiB --clients 8 --verify
   kvctl bench get --http -o json | jq .data.operations[0].p99_us")]
 pub(crate) struct Bench {
-    /// What is asked for
+    /// Workload to run
     #[arg(value_enum, value_name = "MIX", default_value_t = Mix::A)]
     pub mix: Mix,
-    /// Keys that are there, or are written
+    /// Number of keys in the data set
     #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
     pub keys: u32,
-    /// Length of a value, such as 100B or 4KiB, or the least and the greatest: 100B-4KiB
+    /// Value size, such as 100B or 4KiB, or a range such as 100B-4KiB
     #[arg(long, value_name = "SIZE", default_value = "1KiB", value_parser = parse_sizes)]
     pub size: Sizes,
-    /// Which keys are asked for [default: as the mix has it]
-    #[arg(long, value_enum, value_name = "WHICH")]
+    /// Key access distribution [default: depends on the workload]
+    #[arg(long, value_enum, value_name = "DISTRIBUTION")]
     pub distribution: Option<Distribution>,
-    /// Clients, each with one request at a time
+    /// Number of concurrent clients, each with one request in flight
     #[arg(long, value_name = "N", default_value_t = 32, value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub clients: u16,
-    /// Requests a second, of all clients together [default: as many as are answered]
+    /// Total requests per second across all clients [default: unlimited]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub rate: Option<u32>,
-    /// How long to measure
+    /// Duration of the measurement
     #[arg(long = "for", value_name = "TIME", default_value = "10s", value_parser = parse_duration)]
     pub length: Duration,
-    /// How long to ask before that, uncounted; `none` is possible
+    /// Duration of the unmeasured warm-up; `none` skips it
     #[arg(long, value_name = "TIME", default_value = "2s", value_parser = parse_warm_up)]
     pub warm_up: Duration,
-    /// Ask over HTTP/1.1 instead of gRPC
+    /// Use HTTP/1.1 instead of gRPC
     #[arg(long)]
     pub http: bool,
-    /// Ask these nodes alone [default: all that are up]
+    /// Send requests only to these nodes [default: all nodes that are up]
     #[arg(long, value_name = "NODE,…", value_delimiter = ',')]
     pub via: Vec<String>,
-    /// Replicas that must answer a get, instead of the keyspace's R
+    /// Read quorum for gets, overriding the keyspace's R
     #[arg(long, value_name = "N")]
     pub r: Option<u32>,
-    /// Replicas that must have a put on disk, instead of the keyspace's W
+    /// Write quorum for puts, overriding the keyspace's W
     #[arg(long, value_name = "N")]
     pub w: Option<u32>,
-    /// Check every value that is read, and at the end that no acknowledged put is lost
+    /// Verify every value read, and check at the end that no acknowledged put was lost
     #[arg(long)]
     pub verify: bool,
-    /// Leave the keys there
+    /// Keep the benchmark keys after the run
     #[arg(long)]
     pub keep: bool,
-    /// Only delete what earlier runs have left in the keyspace
+    /// Delete the keys left by earlier runs instead of running a benchmark
     #[arg(long, conflicts_with_all = ["verify", "keep", "rate", "via", "http"])]
     pub clean: bool,
 }
 
-/// What is asked for. The letters are those of YCSB.
+/// A benchmark workload. The letters match the YCSB core workloads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Mix {
-    /// Half gets, half puts
+    /// 50% gets, 50% puts
     A,
-    /// 95 % gets, 5 % puts
+    /// 95% gets, 5% puts
     B,
-    /// Gets of few keys most of the time
+    /// 100% gets, skewed toward a few hot keys
     C,
-    /// 95 % gets of the latest keys, 5 % puts of new ones
+    /// 95% gets of recent keys, 5% puts of new keys
     D,
-    /// Half gets, half gets followed by a put of the same key
+    /// 50% gets, 50% read-modify-writes
     F,
-    /// Gets of any key
+    /// 100% gets of uniformly random keys
     Get,
-    /// Puts of any key
+    /// 100% puts of uniformly random keys
     Put,
 }
 
-/// Which keys are asked for.
+/// The distribution from which keys are chosen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Distribution {
-    /// Each as often
+    /// Choose all keys with equal probability
     Uniform,
-    /// A few much more often than the others
+    /// Favour a few hot keys
     Zipfian,
-    /// The newer, the more often
+    /// Favour recently inserted keys
     Latest,
 }
 
-/// Lengths of values, bytes.
+/// An inclusive range of value sizes in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Sizes {
     pub least: u32,
@@ -112,11 +112,11 @@ fn parse_sizes(text: &str) -> Result<Sizes, String> {
     let (least, most) = text.split_once('-').unwrap_or((text, text));
     let parse = |size: &str| {
         let bytes = parse_size(size)?;
-        u32::try_from(bytes).map_err(|_| "is longer than any value may be".to_owned())
+        u32::try_from(bytes).map_err(|_| "exceeds the maximum value size".to_owned())
     };
     match (parse(least)?, parse(most)?) {
         (least, most) if least <= most => Ok(Sizes { least, most }),
-        _ => Err("has the greater size first".to_owned()),
+        _ => Err("the minimum size must not exceed the maximum size".to_owned()),
     }
 }
 

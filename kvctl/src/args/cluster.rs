@@ -5,16 +5,16 @@ use clap::{Args, Subcommand};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Cluster {
-    /// Make a cluster of blank nodes
+    /// Create a cluster from blank (uninitialized) nodes
     Init(Init),
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Debug {
-    /// Print all that can be asked about a cluster, as one JSON document
+    /// Print all available cluster diagnostics as one JSON document
     #[command(after_help = "\
-It has names, addresses and settings, what nodes logged as events, and their metrics: no values, and no keys
-of yours. Nodes that cannot be reached are named with the reason.
+The bundle contains names, addresses, settings, and each node's events and metrics. It contains no
+user keys or values. Unreachable nodes are listed with the reason.
 
 Examples:
   kvctl debug bundle > bundle.json")]
@@ -23,8 +23,8 @@ Examples:
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Every node must be running, blank and reachable at its address from every other node. Asks before
-it acts; --yes answers.
+Every node must be running, blank (not yet in a cluster), and reachable at its address from every
+other node. Prompts for confirmation unless --yes is given.
 
 Examples:
   kvctl cluster init --name prod n1=10.0.1.1:7400 n2=10.0.1.2:7400 n3=10.0.1.3:7400 --zone a,b,c
@@ -33,26 +33,26 @@ pub(crate) struct Init {
     /// Name of the cluster
     #[arg(long, value_name = "NAME")]
     pub name: String,
-    /// The members
+    /// Names and addresses of the initial members
     #[arg(value_name = "NODE=HOST:PORT", required = true, value_parser = parse_member)]
     pub members: Vec<(String, String)>,
-    /// Zone of each member in order, or one for all
+    /// Zone of each member in order, or a single zone for all members
     #[arg(long, value_name = "ZONE,…", value_delimiter = ',')]
     pub zone: Vec<String>,
-    /// Weight of each member in order, or one for all
+    /// Weight of each member in order, or a single weight for all members
     #[arg(long, value_name = "WEIGHT,…", value_delimiter = ',')]
     pub weight: Vec<u32>,
     #[command(flatten)]
     pub policy: Policy,
 }
 
-/// A node to be and where it listens.
+/// Parses `NODE=HOST:PORT` into a node name and an address.
 pub(super) fn parse_member(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((name, address)) if !name.is_empty() && !address.is_empty() => {
             Ok((name.to_owned(), address.to_owned()))
         }
-        _ => Err("is not NODE=HOST:PORT".to_owned()),
+        _ => Err("expected NODE=HOST:PORT".to_owned()),
     }
 }
 

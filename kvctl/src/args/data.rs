@@ -5,42 +5,43 @@ use proto::ttl;
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-/// One key: as given, or encoded.
+/// A single key, given literally or encoded.
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct OneKey {
-    /// The key, byte for byte
+    /// Key, used exactly as given
     #[arg(
         value_name = "KEY",
         required_unless_present_any = ["key_b64", "key_hex"],
         conflicts_with_all = ["key_b64", "key_hex"]
     )]
     pub key: Option<OsString>,
-    /// The key in base64
+    /// Base64-encoded key
     #[arg(long, value_name = "BASE64", conflicts_with = "key_hex")]
     pub key_b64: Option<String>,
-    /// The key in hex
+    /// Hex-encoded key
     #[arg(long, value_name = "HEX")]
     pub key_hex: Option<String>,
 }
 
-/// One or more keys: as given, or encoded.
+/// One or more keys, given literally or encoded.
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct ManyKeys {
-    /// The keys, byte for byte
+    /// Keys, used exactly as given
     #[arg(value_name = "KEY", required_unless_present_any = ["key_b64", "key_hex"])]
     pub keys: Vec<OsString>,
-    /// A key in base64; may be repeated
+    /// Base64-encoded key; may be repeated
     #[arg(long, value_name = "BASE64")]
     pub key_b64: Vec<String>,
-    /// A key in hex; may be repeated
+    /// Hex-encoded key; may be repeated
     #[arg(long, value_name = "HEX")]
     pub key_hex: Vec<String>,
 }
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-One value goes to stdout byte for byte. Two or more concurrent values (siblings) are listed on
-stderr and exit 4: choose with --sibling, or take the complete answer with -o json.
+A single value is written to stdout unmodified. If the key has siblings (concurrent values), they
+are listed on stderr and the exit code is 4. Select one with --sibling, or get all of them with -o
+json.
 
 Examples:
   kvctl get user:42 > value
@@ -50,28 +51,28 @@ Examples:
 pub(crate) struct Get {
     #[command(flatten)]
     pub keys: ManyKeys,
-    /// Replicas that must answer, instead of the keyspace's R
+    /// Number of replicas that must respond, overriding the keyspace's R
     #[arg(long, value_name = "N")]
     pub r: Option<u32>,
-    /// Which of several concurrent values: its number, `newest` (by writers' clocks) or `all`
+    /// Sibling to return: its index, `newest` (by the writers' clocks) or `all`
     #[arg(long, value_name = "N|newest|all", value_parser = parse_sibling)]
     pub sibling: Option<SiblingChoice>,
-    /// Write the value to this file; a failed get leaves the file as it was
+    /// Write the value to this file; the file is unchanged if the get fails
     #[arg(long, value_name = "FILE", conflicts_with = "out_dir")]
     pub out: Option<PathBuf>,
-    /// Write each key's value to a file of this directory, named by the percent-escaped key; with
-    /// `--sibling all` each sibling, with `~0`, `~1`… after the name
+    /// Write each value to a file in this directory, named after the percent-encoded key; with
+    /// `--sibling all`, siblings get the suffixes `~0`, `~1` and so on
     #[arg(long, value_name = "DIR")]
     pub out_dir: Option<PathBuf>,
-    /// Write the context of what was read to this file: of all siblings, or of the chosen one
+    /// Write the causal context to this file; it covers all siblings, or only the selected one
     #[arg(long, value_name = "FILE")]
     pub context_out: Option<PathBuf>,
-    /// Show each replica's answer
+    /// Show each replica's response
     #[arg(long)]
     pub explain: bool,
 }
 
-/// Which of a key's concurrent values is meant.
+/// The sibling selected by `--sibling`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SiblingChoice {
     Number(usize),
@@ -86,7 +87,7 @@ fn parse_sibling(text: &str) -> Result<SiblingChoice, String> {
         number => number
             .parse()
             .map(SiblingChoice::Number)
-            .map_err(|_| "is neither a number nor `newest` nor `all`".to_owned()),
+            .map_err(|_| "expected a sibling index, `newest` or `all`".to_owned()),
     }
 }
 
@@ -94,13 +95,16 @@ fn parse_sibling(text: &str) -> Result<SiblingChoice, String> {
 #[command(
     override_usage = "kvctl put [OPTIONS] KEY [VALUE]",
     after_help = "\
-The value is the argument (literal, may start with -), or --value-file, --value-b64, --value-hex,
-or stdin, unless that is a terminal, the null device or a file that was read before. Without
---context the current one is read first, so the put replaces what is there; it is refused (exit 4)
-if that is more than one value.
+The value comes from the VALUE argument (taken literally; it may start with -), --value-file,
+--value-b64, --value-hex or stdin. Stdin is not used if it is a terminal, the null device or a file
+that has already been read from.
 
-In a loop that reads a pipe, a put without a value takes the rest of the pipe for it. `< /dev/null`
-prevents that, and `--` keeps a key or value such as -q from being taken for an option.
+Without --context, the key's current context is read first, so the put replaces the existing value.
+The put is rejected (exit 4) if the key has siblings.
+
+In a shell loop that reads from a pipe, a put without a value consumes the rest of the pipe. Add `<
+/dev/null` to prevent this. Use `--` to keep a key or value such as -q from being parsed as an
+option.
 
 Examples:
   kvctl put user:42 '{\"cart\":[1]}'
@@ -110,59 +114,60 @@ Examples:
   list | while read -r key value; do kvctl put -- \"$key\" $value < /dev/null; done"
 )]
 pub(crate) struct Put {
-    /// The key, byte for byte
+    /// Key, used exactly as given
     #[arg(value_name = "KEY", required_unless_present_any = ["key_b64", "key_hex"])]
     pub key: Option<OsString>,
-    /// The value, literally
+    /// Value, used exactly as given
     #[arg(value_name = "VALUE", allow_hyphen_values = true)]
     pub value: Option<OsString>,
-    /// The key in base64
+    /// Base64-encoded key
     #[arg(long, value_name = "BASE64", conflicts_with = "key_hex")]
     pub key_b64: Option<String>,
-    /// The key in hex
+    /// Hex-encoded key
     #[arg(long, value_name = "HEX")]
     pub key_hex: Option<String>,
-    /// The value is this file's bytes; `-` is stdin
+    /// Read the value from this file; use `-` for stdin
     #[arg(long, value_name = "FILE", group = "value_source")]
     pub value_file: Option<PathBuf>,
-    /// The value in base64
+    /// Base64-encoded value
     #[arg(long, value_name = "BASE64", group = "value_source")]
     pub value_b64: Option<String>,
-    /// The value in hex
+    /// Hex-encoded value
     #[arg(long, value_name = "HEX", group = "value_source")]
     pub value_hex: Option<String>,
     #[command(flatten)]
     pub causality: Causality,
-    /// In a linearizable keyspace: only if the key has no value (else exit 4)
+    /// Write only if the key has no value, otherwise exit 4 (linearizable keyspaces only)
     #[arg(long, conflicts_with_all = ["context", "blind", "resolve", "if_context"])]
     pub if_absent: bool,
-    /// In a linearizable keyspace: only if nothing has changed since this context; @FILE reads it from a file (else exit 4)
+    /// Write only if the key is unchanged since this context, otherwise exit 4; @FILE reads the
+    /// context from a file (linearizable keyspaces only)
     #[arg(long, value_name = "CONTEXT|@FILE", conflicts_with_all = ["context", "blind", "resolve"])]
     pub if_context: Option<String>,
     #[command(flatten)]
     pub quorum: WriteQuorum,
-    /// How long the value is there, such as 30m or 7d; 0: for good [default: as the keyspace says]
+    /// Time to live, such as 30m or 7d; 0 means no expiry [default: the keyspace's TTL]
     #[arg(long, value_name = "TIME", value_parser = parse_ttl)]
     pub ttl: Option<u64>,
-    /// Write the new context to this file
+    /// Write the new causal context to this file
     #[arg(long, value_name = "FILE")]
     pub context_out: Option<PathBuf>,
-    /// Show what each replica did
+    /// Show the outcome on each replica
     #[arg(long)]
     pub explain: bool,
 }
 
 pub(super) fn parse_ttl(text: &str) -> Result<u64, String> {
-    ttl::parse(text).ok_or_else(|| format!("it has to be {}", ttl::WANTED))
+    ttl::parse(text).ok_or_else(|| format!("expected {}", ttl::WANTED))
 }
 
-/// What a write is to replace.
+/// Flags that determine which existing values a write replaces.
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct Causality {
-    /// What the writer has seen, as get or put printed it; @FILE reads it from a file
+    /// Causal context from an earlier get or put; @FILE reads it from a file
     #[arg(long, value_name = "CONTEXT|@FILE", conflicts_with_all = ["blind", "resolve"])]
     pub context: Option<String>,
-    /// Send no context and read none
+    /// Write without a causal context, and do not read the key first
     #[arg(long, conflicts_with = "resolve")]
     pub blind: bool,
     /// Replace all siblings
@@ -170,24 +175,24 @@ pub(crate) struct Causality {
     pub resolve: bool,
 }
 
-/// What a write needs to succeed.
+/// Flags that override the keyspace's write quorum.
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct WriteQuorum {
-    /// Replicas that must have it on disk, instead of the keyspace's W
+    /// Number of replicas that must persist the write, overriding the keyspace's W
     #[arg(long, value_name = "N")]
     pub w: Option<u32>,
-    /// Only the key's own replicas count
+    /// Count only primary replicas toward the write quorum
     #[arg(long, conflicts_with = "sloppy")]
     pub strict: bool,
-    /// Fallbacks count too
+    /// Count fallback nodes toward the write quorum as well
     #[arg(long)]
     pub sloppy: bool,
 }
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Without --context the current one is read first. More than one value is refused (exit 4) unless
---resolve is given.
+Without --context, the key's current context is read first. The delete is rejected (exit 4) if the
+key has siblings, unless --resolve is given.
 
 Examples:
   kvctl delete user:42
@@ -200,21 +205,23 @@ pub(crate) struct Delete {
     pub causality: Causality,
     #[command(flatten)]
     pub quorum: WriteQuorum,
-    /// A missing key is an error (exit 3)
+    /// Fail with exit code 3 if a key does not exist
     #[arg(long, conflicts_with = "blind")]
     pub must_exist: bool,
-    /// In a linearizable keyspace: only if nothing has changed since this context; @FILE reads it from a file (else exit 4)
+    /// Delete only if the key is unchanged since this context, otherwise exit 4; @FILE reads the
+    /// context from a file (linearizable keyspaces only)
     #[arg(long, value_name = "CONTEXT|@FILE", conflicts_with_all = ["context", "blind", "resolve", "must_exist"])]
     pub if_context: Option<String>,
-    /// Show what each replica did
+    /// Show the outcome on each replica
     #[arg(long)]
     pub explain: bool,
 }
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Prints the sum. In a linearizable keyspace it is exact. In a siblings keyspace it may omit increments
-from unreachable replicas, and a retry after an unknown outcome may count twice.
+Prints the new counter value. In a linearizable keyspace the value is exact. In a siblings keyspace
+it may omit increments from unreachable replicas, and a retry after an unknown outcome may count
+twice.
 
 Examples:
   kvctl -k counters incr visits
@@ -223,7 +230,7 @@ Examples:
 pub(crate) struct Incr {
     #[command(flatten)]
     pub key: OneKey,
-    /// The increment, which may be negative
+    /// Amount to add; may be negative
     #[arg(long, value_name = "N", default_value_t = 1, allow_negative_numbers = true)]
     pub by: i64,
     /// Time to live if this creates the counter, such as 1m; 0 means no expiry [default: the keyspace's TTL]
@@ -233,7 +240,8 @@ pub(crate) struct Incr {
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  kvctl touch session:42 --ttl 30m\n  kvctl touch session:42 --ttl 0  # for good"
+    after_help = "Examples:\n  kvctl touch session:42 --ttl 30m\n  kvctl touch session:42 --ttl 0  # \
+         never expire"
 )]
 pub(crate) struct Touch {
     #[command(flatten)]
@@ -245,42 +253,43 @@ pub(crate) struct Touch {
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  kvctl exists user:42 && echo there\n  kvctl exists user:42 -o json"
+    after_help = "Examples:\n  kvctl exists user:42 && echo found\n  kvctl exists user:42 -o json"
 )]
 pub(crate) struct Exists {
     #[command(flatten)]
     pub key: OneKey,
-    /// Replicas that must answer, instead of the keyspace's R
+    /// Number of replicas that must respond, overriding the keyspace's R
     #[arg(long, value_name = "N")]
     pub r: Option<u32>,
 }
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-In a keyspace made with --group-by / the keys of one group (PREFIX has its mark, as in ann/) come in their
-order, and cost what is printed of them. All else is found by reading the whole keyspace, in no order.
+In a keyspace created with --group-by /, a PREFIX that includes the delimiter (such as ann/) selects
+one key group. Its keys are listed in sorted order, and the cost is proportional to the output. Any
+other listing scans the whole keyspace and is unordered.
 
 Examples:
   kvctl ls user:
   kvctl -k events ls ann/ --reverse --limit 10
   kvctl -k events ls ann/ --from 2026-12-01 --to 2026-12-08 --keys-only")]
 pub(crate) struct Ls {
-    /// Only keys that start so
+    /// List only keys with this prefix
     #[arg(value_name = "PREFIX")]
     pub prefix: Option<OsString>,
-    /// Of a group: from the key on that goes on so after PREFIX
+    /// Start at the key PREFIX + TEXT (key groups only)
     #[arg(long, value_name = "TEXT")]
     pub from: Option<OsString>,
-    /// Of a group: up to the key that goes on so, and without it
+    /// Stop before the key PREFIX + TEXT (key groups only)
     #[arg(long, value_name = "TEXT")]
     pub to: Option<OsString>,
-    /// Of a group: the last first
+    /// List keys in descending order (key groups only)
     #[arg(long)]
     pub reverse: bool,
-    /// Stop after so many
+    /// Maximum number of keys to list
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub limit: u32,
-    /// Without the values
+    /// List keys without their values
     #[arg(long)]
     pub keys_only: bool,
 }
@@ -296,13 +305,15 @@ pub(crate) struct Locate {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-FILE is what dump prints, lines or an array of {\"key_b64\":…,\"value_b64\":…,\"context\":…}; \"key\" and
-\"value\" may stand for plain text, and \"context\" may be left out. Or it is a table, CSV or TSV as
-spreadsheets save it, whose first line names the columns: --key says which holds the keys, --value
-which the values. Without --value each value is the whole row as JSON.
+FILE can be in the format that dump prints: JSON lines, or a JSON array, of
+{\"key_b64\":…,\"value_b64\":…,\"context\":…}. Use \"key\" and \"value\" instead for plain text;
+\"context\" is optional.
 
-A line may set \"ttl\" (such as \"30m\", or \"0\" for no expiry) or \"expires_at_ms\". Without either, a
-line with a context never expires, and any other line gets the keyspace's default TTL.
+FILE can also be a CSV or TSV table whose first line names the columns. Select the key column with
+--key and the value column with --value. Without --value, each value is the whole row as JSON.
+
+A line may set \"ttl\" (such as \"30m\", or \"0\" for no expiry) or \"expires_at_ms\". Without
+either, a line with a context never expires, and any other line gets the keyspace's default TTL.
 
 A key that already has the same value and expiry is not rewritten, so an interrupted load can be
 repeated. If a key occurs several times, the last line wins; only consecutive lines with the same
@@ -315,26 +326,27 @@ Examples:
   kvctl dump | kvctl --endpoint other:7400 load -
   kvctl load --tree /srv/www --prefix www/")]
 pub(crate) struct Load {
-    /// JSON, CSV or TSV; `-` is stdin
+    /// Input file in JSON, CSV or TSV format; use `-` for stdin
     #[arg(value_name = "FILE", required_unless_present = "tree", conflicts_with = "tree")]
     pub file: Option<PathBuf>,
-    /// The column, or the field of each JSON object, that holds the keys
+    /// Column or JSON field that contains the keys
     #[arg(long, value_name = "COLUMN", conflicts_with = "tree")]
     pub key: Option<String>,
-    /// The column that holds the values [default: the whole row, as JSON]
+    /// Column that contains the values [default: the whole row as JSON]
     #[arg(long, value_name = "COLUMN", requires = "key", conflicts_with = "tree")]
     pub value: Option<String>,
-    /// Load every regular file below DIR: its key is the path relative to DIR. Symbolic links are not followed
+    /// Load every regular file under DIR, using its relative path as the key; symbolic links are
+    /// not followed
     #[arg(long, value_name = "DIR")]
     pub tree: Option<PathBuf>,
-    /// With --tree: put this before each key
+    /// Prefix to prepend to each key (requires --tree)
     #[arg(long, value_name = "TEXT", requires = "tree", conflicts_with = "file")]
     pub prefix: Option<OsString>,
-    /// Keys under way at a time
+    /// Maximum number of keys in flight
     #[arg(long, value_name = "N", default_value_t = 1024, value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub parallel: u16,
-    /// What to do where the key has values already
-    #[arg(long, value_enum, value_name = "WHAT", default_value_t = OnConflict::Replace)]
+    /// Action to take if a key already has a value
+    #[arg(long, value_enum, value_name = "ACTION", default_value_t = OnConflict::Replace)]
     pub on_conflict: OnConflict,
     /// Shorten an expiry that exceeds the keyspace's --ttl-max instead of rejecting the key
     #[arg(long)]
@@ -356,41 +368,42 @@ pub(crate) struct Integers {
     pub plain_integers: bool,
 }
 
-/// What `load` does with a key that has values already.
+/// The action that `load` takes if a key already has a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum OnConflict {
-    /// Replace them all, newer ones too
+    /// Replace all existing values, even newer ones
     Replace,
-    /// Keep them, and add what is not among them. What was changed in a dump replaces what was dumped
+    /// Keep existing values and add new ones as siblings; a value edited in a dump replaces the
+    /// dumped value
     Sibling,
-    /// Leave them
+    /// Keep the existing values and skip the key
     Skip,
 }
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Prints one line for each value: {\"key_b64\":…,\"value_b64\":…,\"context\":…}, with -o name only
-its key. Siblings are lines of the same key and context, one after the other. If a part of the
-keyspace could not be read from enough replicas the exit code is 12.
+Prints one line per value: {\"key_b64\":…,\"value_b64\":…,\"context\":…}. With -o name, prints only
+the keys. Siblings appear as consecutive lines with the same key and context. Exits 12 if part of
+the keyspace could not be read from enough replicas.
 
 Examples:
   kvctl dump > backup.jsonl
   kvctl dump --prefix www/ --tree /srv/copy      # the reverse of load --tree --prefix
   diff <(kvctl dump --hash) <(kvctl --endpoint other:7400 dump --hash)")]
 pub(crate) struct Dump {
-    /// Only keys that start so
+    /// Dump only keys with this prefix
     #[arg(long, value_name = "TEXT")]
     pub prefix: Option<OsString>,
-    /// Only this partition
+    /// Dump only this partition
     #[arg(long, value_name = "N")]
     pub partition: Option<u32>,
-    /// Write each value to the file below DIR that its key names, with --prefix taken off
+    /// Write each value to a file under DIR, using the key without --prefix as the path
     #[arg(long, value_name = "DIR", conflicts_with = "hash")]
     pub tree: Option<PathBuf>,
-    /// Print the SHA-256 of each value and its key instead, in ring order
+    /// Print each value's SHA-256 and key instead of the value, in ring order
     #[arg(long)]
     pub hash: bool,
-    /// Keys a page
+    /// Number of keys to fetch per request
     #[arg(long, value_name = "N", default_value_t = 256, value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub page: u16,
 }

@@ -6,21 +6,21 @@ use std::time::Duration;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Each node remembers its last 1024 events since it was started. What several nodes saw at about the
-same time is told once, with who saw it.
+Each node keeps its last 1024 events in memory until it restarts. An event that several nodes
+observed at about the same time is shown once, with the nodes that observed it.
 
 Examples:
   kvctl events
   kvctl events --since 10m --node n2
   kvctl events --follow -o jsonl | jq 'select(.level != \"ok\")'")]
 pub(crate) struct Events {
-    /// Go on, and print what happens
+    /// Keep running and print new events as they occur
     #[arg(long)]
     pub follow: bool,
-    /// Only what happened so long ago, or later
+    /// Show only events within this duration, such as 10m
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     pub since: Option<Duration>,
-    /// Only as this node saw it
+    /// Show only events observed by this node
     #[arg(long, value_name = "NODE")]
     pub node: Option<String>,
 }

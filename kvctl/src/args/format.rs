@@ -2,39 +2,39 @@
 
 use clap::ValueEnum;
 
-/// How an answer is printed.
+/// The output format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Format {
     /// Aligned columns
     #[default]
     Table,
-    /// More columns
+    /// Table with additional columns
     Wide,
     /// One JSON document
     Json,
-    /// A JSON object a line
+    /// One JSON object per line
     Jsonl,
-    /// Tab-separated, every column
+    /// Tab-separated values with all columns
     Tsv,
-    /// Only names
+    /// Names only
     Name,
-    /// A value's bytes, even to a terminal
+    /// Raw value bytes, even on a terminal
     Raw,
-    /// A picture: `ring export`
+    /// SVG image (`ring export` only)
     Svg,
 }
 
 impl Format {
-    /// Whether a program reads the answer, and so the errors.
+    /// Returns whether the format is JSON or JSONL, in which case errors are also printed as JSON.
     pub(crate) fn is_json(self) -> bool {
         matches!(self, Self::Json | Self::Jsonl)
     }
 }
 
-/// When colour is used.
+/// The colour mode.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Color {
-    /// On a terminal, unless NO_COLOR is set
+    /// Use colour on a terminal unless NO_COLOR is set
     #[default]
     Auto,
     Always,

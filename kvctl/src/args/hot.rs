@@ -4,15 +4,15 @@ use clap::Args;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Each node counts some of its requests, those of other nodes included, within about the last half
-minute. A group of keys lies on as many nodes as it has copies, and so does a single key: what takes
-most of their requests is not helped by more nodes.
+Each node samples the requests of about the last 30 seconds, including requests from other nodes. A
+key or key group is stored only on its replicas, so adding nodes does not help if it accounts for
+most of their requests.
 
 Examples:
   kvctl hot
   kvctl hot --node n2 -o json | jq '.data[] | select(.share_ratio > 0.5)'")]
 pub(crate) struct Hot {
-    /// Only what this node is asked for
+    /// Show only requests served by this node
     #[arg(long, value_name = "NODE")]
     pub node: Option<String>,
 }

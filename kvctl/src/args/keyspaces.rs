@@ -8,13 +8,13 @@ pub(crate) enum Keyspaces {
     /// List the keyspaces
     #[command(after_help = "Examples:\n  kvctl keyspaces list\n  kvctl keyspaces list -o name")]
     List,
-    /// Show one keyspace
+    /// Show a keyspace's settings
     #[command(after_help = "Examples:\n  kvctl keyspaces show default")]
     Show {
         #[arg(value_name = "NAME")]
         name: String,
     },
-    /// Make a keyspace
+    /// Create a keyspace
     #[command(
         after_help = "Examples:\n  kvctl keyspaces create billing --n 3 --r 2 --w 3 --mode strict\n  kvctl keyspaces create logs --compression zstd\n  kvctl keyspaces create sessions --conflicts newest\n  kvctl keyspaces create events --group-by /\n  kvctl keyspaces create locks --mode linearizable"
     )]
@@ -23,11 +23,11 @@ pub(crate) enum Keyspaces {
         name: String,
         #[command(flatten)]
         policy: Policy,
-        /// Longest value, bytes [default: 8 MiB]
+        /// Maximum value size in bytes [default: 8 MiB]
         #[arg(long, value_name = "BYTES")]
         value_bytes_max: Option<u32>,
     },
-    /// Delete a keyspace with all that is in it
+    /// Delete a keyspace and all its data
     #[command(
         after_help = "Examples:\n  kvctl keyspaces delete logs --dry-run\n  kvctl keyspaces delete logs --yes --force=data-loss"
     )]
@@ -39,44 +39,46 @@ pub(crate) enum Keyspaces {
     },
 }
 
-/// What can be said of a keyspace when it is made.
+/// Settings for a new keyspace.
 #[derive(Clone, Copy, Debug, Default, Args)]
 pub(crate) struct Policy {
-    /// Copies of each key
+    /// Number of replicas of each key
     #[arg(long, value_name = "N")]
     pub n: Option<u32>,
-    /// Replicas that must answer a get [default: a majority of N]
+    /// Number of replicas that must respond to a get [default: a majority of N]
     #[arg(long, value_name = "N")]
     pub r: Option<u32>,
-    /// Replicas that must have a put on disk [default: a majority of N]
+    /// Number of replicas that must persist a put [default: a majority of N]
     #[arg(long, value_name = "N")]
     pub w: Option<u32>,
-    /// Whether fallbacks count toward W [default: sloppy]
+    /// Consistency mode; only sloppy counts fallback nodes toward W [default: sloppy]
     #[arg(long, value_enum, value_name = "MODE")]
     pub mode: Option<ModeArg>,
-    /// How values are stored and sent between nodes [default: off]
+    /// Compression for values on disk and between nodes [default: off]
     #[arg(long, value_enum, value_name = "CODEC")]
     pub compression: Option<CompressionArg>,
-    /// What comes of writes that do not know of each other; fixed for good [default: siblings]
+    /// Conflict resolution for concurrent writes; cannot be changed later [default: siblings]
     #[arg(long, value_enum, value_name = "RULE")]
     pub conflicts: Option<ConflictsArg>,
-    /// How long a value is there whose put does not say, such as 30m or 7d [default: for good]
+    /// Default time to live for values, such as 30m or 7d [default: no expiry]
     #[arg(long, value_name = "TIME", value_parser = parse_ttl)]
     pub ttl: Option<u64>,
-    /// Let no value be there for longer: what has expired is then removed at any rate; fixed for good
+    /// Maximum time to live, which guarantees that expired values are eventually removed; cannot be
+    /// changed later
     #[arg(long, value_name = "TIME", value_parser = parse_ttl)]
     pub ttl_max: Option<u64>,
-    /// Keep keys together, and in order, that are alike up to the first such mark; fixed for good
+    /// Store keys together and in order if they share the prefix up to this delimiter; cannot be
+    /// changed later
     #[arg(long, value_name = "MARK")]
     pub group_by: Option<char>,
 }
 
-/// What comes of writes that do not know of each other.
+/// The conflict resolution policy for concurrent writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum ConflictsArg {
-    /// Both stay, until a put replaces what it has seen
+    /// Keep concurrent values as siblings until a put with their context replaces them
     Siblings,
-    /// The newest wins: one value, and no contexts
+    /// Last write wins: keep a single value, without causal contexts
     Newest,
 }
 
@@ -85,17 +87,18 @@ pub(crate) enum ConflictsArg {
 pub(crate) enum ModeArg {
     Sloppy,
     Strict,
-    /// A majority agrees on one value: a keyspace is made so, and stays so
+    /// Agree on a single value by majority consensus; can only be chosen at creation and cannot be
+    /// changed
     Linearizable,
 }
 
-/// What compresses a keyspace's values.
+/// The compression codec for a keyspace's values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum CompressionArg {
-    /// As they are
+    /// No compression
     Off,
-    /// Quick
+    /// Fast compression
     Lz4,
-    /// Smaller
+    /// Higher compression ratio
     Zstd,
 }

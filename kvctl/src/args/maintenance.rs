@@ -4,63 +4,63 @@ use clap::Subcommand;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Scrub {
-    /// Start a scrub on every node, or on one; it goes on without kvctl
+    /// Start a background scrub on all nodes or on one node
     #[command(after_help = "Examples:\n  kvctl scrub start\n  kvctl scrub start --node n2")]
     Start {
-        /// Only on this node
+        /// Scrub only this node
         #[arg(long, value_name = "NODE")]
         node: Option<String>,
     },
-    /// Show how scrubs are going; exit 11 if a record is bad and could not be healed
+    /// Show scrub progress; exit 11 if a corrupt record could not be repaired
     #[command(after_help = "Examples:\n  kvctl scrub status\n  kvctl scrub status -o json")]
     Status {
-        /// Only on this node
+        /// Show only this node
         #[arg(long, value_name = "NODE")]
         node: Option<String>,
     },
 }
 
-/// Which hints.
+/// Filters that select hints.
 #[derive(Debug, clap::Args)]
 pub(crate) struct HintsOf {
-    /// Only hints that this node keeps
+    /// Show only hints stored on this node
     #[arg(long, value_name = "NODE")]
     pub node: Option<String>,
-    /// Only hints for this node
+    /// Show only hints destined for this node
     #[arg(long = "for", value_name = "NODE")]
     pub target: Option<String>,
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Hints {
-    /// List the hints that each node keeps, and for which node
+    /// List pending hints by storing node and target node
     #[command(after_help = "Examples:\n  kvctl hints list\n  kvctl hints list --for n2 -o json")]
     List(HintsOf),
-    /// Deliver no hints until `resume`, or until the node restarts
+    /// Pause hint delivery until `hints resume` is run or the node restarts
     Pause {
-        /// Only this node
+        /// Pause delivery only on this node
         #[arg(long, value_name = "NODE")]
         node: Option<String>,
     },
-    /// Deliver hints again
+    /// Resume hint delivery
     Resume {
-        /// Only this node
+        /// Resume delivery only on this node
         #[arg(long, value_name = "NODE")]
         node: Option<String>,
     },
     /// Deliver hints now, without waiting for the next round
     Replay {
-        /// Only this node
+        /// Deliver only the hints stored on this node
         #[arg(long, value_name = "NODE")]
         node: Option<String>,
     },
-    /// Drop the hints for a node; needs --yes
+    /// Discard the hints destined for a node; requires --yes
     #[command(after_help = "Examples:\n  kvctl hints drop --for n2 --yes")]
     Drop {
-        /// Only hints that this node keeps
+        /// Discard only hints stored on this node
         #[arg(long, value_name = "NODE")]
         node: Option<String>,
-        /// The node they are for
+        /// Target node whose hints are discarded
         #[arg(long = "for", value_name = "NODE")]
         target: String,
     },
@@ -68,19 +68,19 @@ pub(crate) enum Hints {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Certs {
-    /// List each node's certificate and when it ends
+    /// List each node's certificate and its expiry date
     #[command(
         after_help = "Examples:\n  kvctl certs list\n  kvctl certs list -o json | jq -r '.data[].not_after'"
     )]
     List {
-        /// This node alone
+        /// Show only this node
         #[arg(long, value_name = "NAME")]
         node: Option<String>,
     },
-    /// Reload certificates and access files, on every node or on one; exit 12 if some could not
+    /// Reload certificates and access files on all nodes or on one node; exit 12 if some nodes fail
     #[command(after_help = "Examples:\n  kvctl certs reload\n  kvctl certs reload --node n2")]
     Reload {
-        /// This node alone
+        /// Reload only on this node
         #[arg(long, value_name = "NAME")]
         node: Option<String>,
     },
@@ -88,17 +88,17 @@ pub(crate) enum Certs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Compact {
-    /// Start a compaction on every node, or on one; it goes on without kvctl
+    /// Start a background compaction on all nodes or on one node
     #[command(after_help = "Examples:\n  kvctl compact start\n  kvctl compact start --node n2")]
     Start {
-        /// Only on this node
+        /// Compact only this node
         #[arg(long, value_name = "NODE")]
         node: Option<String>,
     },
-    /// Show how compactions are going; exit 11 if one failed
+    /// Show compaction progress; exit 11 if a compaction failed
     #[command(after_help = "Examples:\n  kvctl compact status\n  kvctl compact status -o json")]
     Status {
-        /// Only on this node
+        /// Show only this node
         #[arg(long, value_name = "NODE")]
         node: Option<String>,
     },
@@ -106,17 +106,17 @@ pub(crate) enum Compact {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Gc {
-    /// Collect tombstones now, on every node or on one
+    /// Run tombstone collection now on all nodes or on one node
     #[command(after_help = "Examples:\n  kvctl gc run\n  kvctl gc run --node n2")]
     Run {
-        /// Only this node
+        /// Collect tombstones only on this node
         #[arg(long, value_name = "NODE")]
         node: Option<String>,
     },
-    /// Show how many tombstones there are, and why; exit 11 if none can be collected now
+    /// Show tombstone counts and why they remain; exit 11 if collection is blocked
     #[command(after_help = "Examples:\n  kvctl gc status\n  kvctl gc status -o json")]
     Status {
-        /// Only this node
+        /// Show only this node
         #[arg(long, value_name = "NODE")]
         node: Option<String>,
     },
@@ -124,17 +124,17 @@ pub(crate) enum Gc {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Repair {
-    /// Start comparing copies now, on every node or on one; it goes on without kvctl
+    /// Start a background anti-entropy round on all nodes or on one node
     #[command(after_help = "Examples:\n  kvctl repair start\n  kvctl repair start --node n2")]
     Start {
-        /// Only this node
+        /// Start the round only on this node
         #[arg(long, value_name = "NODE")]
         node: Option<String>,
     },
-    /// Show when nodes last matched; exit 11 if two could not be made equal
+    /// Show when replicas were last in sync; exit 11 if two nodes could not be synchronized
     #[command(after_help = "Examples:\n  kvctl repair status\n  kvctl repair status -o json")]
     Status {
-        /// Only of this node
+        /// Show only this node
         #[arg(long, value_name = "NODE")]
         node: Option<String>,
     },

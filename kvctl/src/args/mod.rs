@@ -46,7 +46,7 @@ Examples:
 
 Exit codes: kvctl help exit-codes";
 
-/// Operates kvd clusters.
+/// Command-line client and administration tool for kvd clusters.
 #[derive(Debug, Parser)]
 #[command(name = "kvctl", version = proto::build::description(), disable_help_subcommand = true, after_help = AFTER_HELP)]
 pub(crate) struct Cli {
@@ -56,57 +56,59 @@ pub(crate) struct Cli {
     pub command: Command,
 }
 
-/// Flags every command takes. A flag wins over the environment, that over the profile, that over
-/// the file, that over what is built in.
+/// Flags accepted by every command. In order of precedence, a setting comes from a flag, the
+/// environment, the profile, the top level of the config file, or the built-in default.
 #[derive(Clone, Debug, Default, Args)]
 #[command(next_help_heading = "Global options")]
 pub(crate) struct Global {
-    /// Profile of the config file [env: KVCTL_PROFILE]
+    /// Config file profile to use [env: KVCTL_PROFILE]
     #[arg(long, global = true, value_name = "NAME")]
     pub profile: Option<String>,
-    /// Node to talk to; any node answers for the cluster; may be repeated [env: KVCTL_ENDPOINTS, comma-separated]
+    /// Address of any cluster node to connect to; may be repeated [env: KVCTL_ENDPOINTS,
+    /// comma-separated]
     #[arg(long, global = true, value_name = "HOST:PORT", value_delimiter = ',')]
     pub endpoint: Vec<String>,
-    /// Keyspace [env: KVCTL_KEYSPACE]
+    /// Keyspace to operate on [env: KVCTL_KEYSPACE]
     #[arg(short, long, global = true, value_name = "NAME")]
     pub keyspace: Option<String>,
-    /// How to print the answer [env: KVCTL_OUTPUT]
+    /// Output format [env: KVCTL_OUTPUT]
     #[arg(short, long, global = true, value_enum, value_name = "FORMAT")]
     pub output: Option<Format>,
-    /// Longest wait for an answer, such as 500ms, 10s or 2m; typed after a command that waits, for all of it [env: KVCTL_TIMEOUT]
+    /// Request timeout, such as 500ms, 10s or 2m; as a flag on a command that waits, it limits the
+    /// total wait [env: KVCTL_TIMEOUT]
     #[arg(long, global = true, value_name = "TIME", value_parser = parse_duration)]
     pub timeout: Option<Duration>,
-    /// Connect by TLS, to nodes whose certificates this CA signed (PEM) [env: KVCTL_TLS_CA]
+    /// Connect over TLS and verify node certificates against this CA (PEM) [env: KVCTL_TLS_CA]
     #[arg(long, global = true, value_name = "FILE")]
     pub tls_ca: Option<PathBuf>,
-    /// The certificate to show, where the cluster wants one (PEM) [env: KVCTL_TLS_CERT]
+    /// Client certificate to present if the cluster requires one (PEM) [env: KVCTL_TLS_CERT]
     #[arg(long, global = true, value_name = "FILE")]
     pub tls_cert: Option<PathBuf>,
-    /// Its key (PEM) [env: KVCTL_TLS_KEY]
+    /// Private key for the client certificate (PEM) [env: KVCTL_TLS_KEY]
     #[arg(long, global = true, value_name = "FILE")]
     pub tls_key: Option<PathBuf>,
-    /// Longest wait for a connection
+    /// Timeout for establishing a connection
     #[arg(long, global = true, value_name = "TIME", value_parser = parse_duration)]
     pub connect_timeout: Option<Duration>,
-    /// When to use colour
+    /// Control when output is coloured
     #[arg(long, global = true, value_enum, value_name = "WHEN")]
     pub color: Option<Color>,
-    /// Only ASCII signs
+    /// Use only ASCII characters in output
     #[arg(long, global = true)]
     pub ascii: bool,
-    /// No notes, no progress: only errors on stderr
+    /// Suppress informational messages and progress; print only errors to stderr
     #[arg(short, long, global = true)]
     pub quiet: bool,
-    /// More about errors
+    /// Show more detail in error messages
     #[arg(short, long, global = true)]
     pub verbose: bool,
-    /// Answer yes to ordinary questions
+    /// Answer yes to confirmation prompts, except for protected profiles
     #[arg(long, global = true)]
     pub yes: bool,
-    /// Answer yes if this is the profile in use; one that is protected takes no other answer
+    /// Confirm the action if PROFILE is the active profile; required for protected profiles
     #[arg(long, global = true, value_name = "PROFILE")]
     pub confirm: Option<String>,
-    /// Never ask: what needs a confirmation exits 9
+    /// Disable prompts; exit 9 if confirmation is required
     #[arg(long, global = true)]
     pub no_input: bool,
 }
@@ -117,101 +119,102 @@ pub(crate) enum Command {
     Get(Get),
     /// Store a value
     Put(Put),
-    /// Delete keys; a missing key is success
+    /// Delete keys, ignoring any that do not exist
     Delete(Delete),
-    /// Exit 0 if the key has a value, 3 if it has none
+    /// Check whether a key exists; exit 0 if it does, 3 if it does not
     Exists(Exists),
-    /// Add to the number that a key holds
+    /// Increment or decrement a counter
     Incr(Incr),
-    /// Give a value another time to live
+    /// Change the time to live (TTL) of a key
     Touch(Touch),
-    /// List keys with their values; those of a group in order
+    /// List keys and their values (sorted within a key group)
     Ls(Ls),
     /// Add members to a set
     Sadd(Sadd),
-    /// Remove members from a set; who is none is no error
+    /// Remove members from a set, ignoring any that are not in it
     Srem(Srem),
-    /// List the members of a set, in order
+    /// List the members of a set in sorted order
     Smembers(Smembers),
-    /// List the keys that have several concurrent values
+    /// Find keys that have siblings (concurrent values)
     #[command(subcommand)]
     Siblings(Siblings),
-    /// Put one value in place of a key's concurrent ones
+    /// Replace a key's siblings with a single value
     Resolve(Resolve),
-    /// Change a value in an editor
+    /// Edit a value in a text editor
     Edit(Edit),
-    /// Show where a key lives: token, partition, preference list
+    /// Show a key's token, partition and preference list
     Locate(Locate),
-    /// Store many values, from JSON, a table or the files below a directory
+    /// Bulk-load values from JSON, CSV, TSV or a directory tree
     Load(Load),
-    /// Print every value of a keyspace as JSON, or write each to a file
+    /// Export a keyspace as JSON or as a directory tree
     Dump(Dump),
-    /// Make, check and restore backups
+    /// Create, verify and restore backups
     #[command(subcommand)]
     Backup(Backup),
-    /// Load the cluster with requests, and say what they took
+    /// Run a benchmark and report throughput and latency
     Bench(Bench),
-    /// Report how the cluster is
+    /// Show cluster health
     #[command(
-        after_help = "Examples:\n  kvctl status\n  kvctl status --watch\n  kvctl status --watch | tee -a changes.log    # a line for each change\n  kvctl status -o json | jq .data.verdict"
+        after_help = "Examples:\n  kvctl status\n  kvctl status --watch\n  kvctl status --watch | tee -a \
+             changes.log    # one line per change\n  kvctl status -o json | jq .data.verdict"
     )]
     Status {
-        /// Again and again: on a terminal drawn in place, elsewhere a line for each change, or with
-        /// -o jsonl all of it whenever something has changed
+        /// Refresh the status at this interval. A terminal is redrawn in place; other output gets
+        /// one line per change, or the full status per change with -o jsonl
         #[arg(long, value_name = "TIME", num_args = 0..=1, require_equals = true, default_missing_value = "2s", value_parser = parse_duration)]
         watch: Option<Duration>,
     },
-    /// Show what happened lately, as the nodes saw it
+    /// Show recent cluster events
     Events(Events),
-    /// Show which groups and keys take most of the requests
+    /// Show the most frequently requested keys and key groups
     Hot(Hot),
-    /// Exit 0 if every rule holds, 11 if not: for scripts
+    /// Check cluster conditions from a script; exit 0 if all hold, 11 otherwise
     Check(Check),
-    /// Inspect, add, remove and change nodes
+    /// Inspect, add, remove and reconfigure nodes
     #[command(subcommand)]
     Nodes(Nodes),
-    /// Inspect the ring
+    /// Inspect the ring and partition placement
     #[command(subcommand)]
     Ring(Ring),
-    /// Make, inspect and delete keyspaces
+    /// Create, inspect and delete keyspaces
     #[command(subcommand)]
     Keyspaces(Keyspaces),
-    /// Show and change N, R and W of a keyspace
+    /// Show or change a keyspace's replication settings (N, R and W)
     #[command(subcommand)]
     Quorum(Quorum),
-    /// Move copies until every node has its fair share
+    /// Move replicas until every node has its fair share of the data
     Rebalance(Rebalance),
-    /// Make, keep, compare and apply plans
+    /// Create, inspect and apply plans for cluster changes
     #[command(subcommand)]
     Plan(Plan),
-    /// List and control operations
+    /// List and control cluster operations, such as adding a node
     #[command(subcommand)]
     Ops(Ops),
-    /// Verify the checksum of every record, and heal bad ones
+    /// Verify record checksums and repair corrupt records
     #[command(subcommand)]
     Scrub(Scrub),
-    /// List and control hints: writes that nodes keep for others that were down
+    /// List and control hints (writes stored for unavailable replicas)
     #[command(subcommand)]
     Hints(Hints),
-    /// Give free space inside the nodes' files back to the disk
+    /// Compact data files to reclaim disk space
     #[command(subcommand)]
     Compact(Compact),
-    /// List the nodes' certificates, and reload them
+    /// List and reload node certificates
     #[command(subcommand)]
     Certs(Certs),
-    /// Compare the nodes' copies, and repair what differs
+    /// Run anti-entropy repair to synchronize replicas
     #[command(subcommand)]
     Repair(Repair),
-    /// Show and collect the tombstones of deleted keys
+    /// Inspect and run tombstone garbage collection
     #[command(subcommand)]
     Gc(Gc),
-    /// Make a cluster
+    /// Initialize a cluster
     #[command(subcommand)]
     Cluster(Cluster),
-    /// Collect what a report of a problem needs
+    /// Collect diagnostics for a bug report
     #[command(subcommand)]
     Debug(Debug),
-    /// Print a shell's completion script; what it completes, kvctl is asked for each time
+    /// Print a shell completion script, which calls kvctl to generate completions
     #[command(
         after_help = "Examples:\n  kvctl completions bash > /etc/bash_completion.d/kvctl\n  source <(kvctl completions zsh)"
     )]
@@ -219,34 +222,36 @@ pub(crate) enum Command {
         #[arg(value_enum, value_name = "SHELL")]
         shell: clap_complete::Shell,
     },
-    /// Print a manual page, or write all of them to a directory
+    /// Print a man page, or write all man pages to a directory
     #[command(
         after_help = "Examples:\n  kvctl man nodes add | man -l -\n  kvctl man --out-dir /usr/local/share/man/man1"
     )]
     Man {
-        /// A command such as `nodes add` [default: kvctl itself]
+        /// Command to print the man page for, such as `nodes add` [default: the top-level page]
         #[arg(value_name = "COMMAND")]
         command: Vec<String>,
-        /// Write the page of every command to this directory
+        /// Write the man pages for all commands to this directory
         #[arg(long, value_name = "DIR", conflicts_with = "command")]
         out_dir: Option<PathBuf>,
     },
-    /// Print the JSON Schema of what a command prints with -o json, or list them
+    /// Print the JSON Schema of a command's -o json output, or list all schemas
     #[command(
-        after_help = "Examples:\n  kvctl schema\n  kvctl schema nodes list\n  kvctl schema kvctl.status/v1 | jq .properties.data.properties.verdict\n  kvctl schema error            # of failures, on stderr"
+        after_help = "Examples:\n  kvctl schema\n  kvctl schema nodes list\n  kvctl schema \
+             kvctl.status/v1 | jq .properties.data.properties.verdict\n  kvctl schema \
+             error            # schema of errors printed to stderr"
     )]
     Schema {
-        /// A command such as `nodes list`, or the `schema` of a document
+        /// Command name, such as `nodes list`, or the `schema` field of a JSON document
         #[arg(value_name = "NAME")]
         name: Vec<String>,
     },
-    /// Print the version of kvctl and, if a cluster can be reached, of kvd
+    /// Print the kvctl version, and the kvd version if a cluster is reachable
     #[command(after_help = "Examples:\n  kvctl version\n  kvctl version -o json")]
     Version,
-    /// Help for a command, or `exit-codes`
+    /// Show help for a command, or list the exit codes
     #[command(after_help = "Examples:\n  kvctl help put\n  kvctl help exit-codes")]
     Help {
-        /// `exit-codes`, or a command such as `nodes list`
+        /// Help topic: a command such as `nodes list`, or `exit-codes`
         topic: Vec<String>,
     },
 }
@@ -284,13 +289,13 @@ mod tests {
         }
         let mut missing = Vec::new();
         look(&Cli::command(), "", &mut missing);
-        assert!(missing.is_empty(), "docs/kvctl.md lacks {missing:?}");
+        assert!(missing.is_empty(), "docs/kvctl.md does not mention {missing:?}");
     }
 
     #[test]
     fn a_value_may_start_with_a_hyphen() {
         let cli = Cli::try_parse_from(["kvctl", "put", "k", "-5", "--w", "2"]).unwrap();
-        let Command::Put(put) = cli.command else { panic!("not a put") };
+        let Command::Put(put) = cli.command else { panic!("expected a put command") };
         assert_eq!(put.value.unwrap(), "-5");
         assert_eq!(put.quorum.w, Some(2));
     }

@@ -10,17 +10,17 @@ pub(crate) enum Nodes {
         after_help = "Examples:\n  kvctl nodes list\n  kvctl nodes list --state down -o name\n  kvctl nodes list --sort dev"
     )]
     List {
-        /// Only nodes in this state
+        /// List only nodes in this state
         #[arg(long, value_enum, value_name = "STATE")]
         state: Option<NodeStateFilter>,
-        /// Only nodes of this zone
+        /// List only nodes in this zone
         #[arg(long, value_name = "ZONE")]
         zone: Option<String>,
-        /// Order: by a column
+        /// Column to sort by
         #[arg(long, value_enum, value_name = "COLUMN", default_value_t = NodeOrder::Name)]
         sort: NodeOrder,
     },
-    /// Show all that is known of one node
+    /// Show detailed information about a node
     #[command(
         after_help = "Examples:\n  kvctl nodes show n2\n  kvctl nodes show n2 -o json | jq .data.latency"
     )]
@@ -30,25 +30,25 @@ pub(crate) enum Nodes {
     },
     /// Add nodes to the cluster
     Add(Add),
-    /// Take nodes out of the cluster
+    /// Remove nodes from the cluster
     Remove(Remove),
-    /// Put a new node in the place of another
+    /// Replace a node with a new one
     Replace(Replace),
     /// Change a node's weight, zone or address
     Set(Set),
-    /// Stop a node from taking client requests, before it is restarted
+    /// Stop a node from accepting client requests, for example before a restart
     Drain(Drain),
-    /// Let a node take client requests again
+    /// Allow a drained node to accept client requests again
     #[command(after_help = "Examples:\n  kvctl nodes undrain n4")]
     Undrain {
         #[arg(value_name = "NODE")]
         node: String,
     },
-    /// Wait until a node is up, in sync, or gone
+    /// Wait until a node is up, is in sync, or has left the cluster
     Wait(WaitNode),
 }
 
-/// A state as `nodes list --state` takes it.
+/// A node state accepted by `nodes list --state`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum NodeStateFilter {
     Up,
@@ -56,20 +56,20 @@ pub(crate) enum NodeStateFilter {
     Unknown,
 }
 
-/// An order of `nodes list`.
+/// The sort order of `nodes list`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum NodeOrder {
     Name,
     Zone,
     State,
-    /// Largest first
+    /// Largest share of the data first
     Share,
-    /// Furthest from its fair share first
+    /// Largest deviation from the fair share first
     Dev,
-    /// Furthest behind first
+    /// Highest replication lag first
     Lag,
-    /// Most first
+    /// Highest key count first
     Keys,
-    /// Fullest first
+    /// Highest disk usage first
     Disk,
 }

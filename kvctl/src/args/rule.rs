@@ -5,11 +5,11 @@ use proto::duration;
 use std::fmt;
 use std::time::Duration;
 
-/// Every rule, as the refusal of an unknown one lists them.
+/// The list of valid rules, shown in the error for an unknown rule.
 const RULES: &str =
     "healthy, ring-agreed, margin>=N, lag<TIME, checked<TIME, no-ops, safe-to-stop:NODE";
 
-/// Something that must be so.
+/// A condition that `check` evaluates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Rule {
     Healthy,
@@ -35,10 +35,10 @@ impl fmt::Display for Rule {
     }
 }
 
-/// Reads a rule.
+/// Parses a rule.
 pub(crate) fn parse_rule(text: &str) -> Result<Rule, String> {
     let text = text.trim();
-    let unknown = || format!("is no rule; the rules are {RULES}");
+    let unknown = || format!("unknown rule; valid rules are {RULES}");
     match text {
         "healthy" => return Ok(Rule::Healthy),
         "ring-agreed" => return Ok(Rule::RingAgreed),

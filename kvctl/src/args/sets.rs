@@ -5,27 +5,27 @@ use clap::Args;
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-/// Members of a set, however they are given.
+/// A set name and members, given as arguments or in a file.
 #[derive(Debug, Args)]
 pub(crate) struct Members {
-    /// The set
+    /// Name of the set
     #[arg(value_name = "SET")]
     pub set: OsString,
-    /// The members, byte for byte
+    /// Set members, used exactly as given
     #[arg(value_name = "MEMBER", required_unless_present_any = ["member_b64", "file"])]
     pub members: Vec<OsString>,
-    /// A member in base64; may be repeated
+    /// Base64-encoded member; may be repeated
     #[arg(long, value_name = "BASE64")]
     pub member_b64: Vec<String>,
-    /// Each line of this file is a member, unless it is empty; `-` is stdin
+    /// Read members from this file, one per line, skipping empty lines; use `-` for stdin
     #[arg(long, value_name = "FILE")]
     pub file: Option<PathBuf>,
 }
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-A set is a group of keys: its members are the keys SET/MEMBER of a keyspace made with --group-by /, with
-empty values. Where somebody else removes a member at the same time, without having seen this add, it stays.
+A set is a key group: each member is stored as the key SET/MEMBER with an empty value, in a keyspace
+created with --group-by /. If a member is added and removed concurrently, the add wins.
 
 Examples:
   kvctl keyspaces create sets --group-by /
@@ -35,7 +35,8 @@ Examples:
 pub(crate) struct Sadd {
     #[command(flatten)]
     pub members: Members,
-    /// How long they are members, such as 30m or 7d; 0: for good [default: as the keyspace says]
+    /// Time to live of the members, such as 30m or 7d; 0 means no expiry [default: the keyspace's
+    /// TTL]
     #[arg(long, value_name = "TIME", value_parser = parse_ttl)]
     pub ttl: Option<u64>,
     #[command(flatten)]
@@ -44,7 +45,7 @@ pub(crate) struct Sadd {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Who is no member need not be removed: that is success.
+Removing a member that is not in the set is not an error.
 
 Examples:
   kvctl -k sets srem tags red green")]
@@ -57,18 +58,18 @@ pub(crate) struct Srem {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-One a line, in the order of their bytes. What is not printable text is shown as \\xNN, and a backslash as \\\\;
-with -o raw each is written as it is.
+Prints one member per line, in byte order. Non-printable bytes are escaped as \\xNN and a backslash
+as \\\\. Use -o raw to print members without escaping.
 
 Examples:
   kvctl -k sets smembers tags
   kvctl -k sets smembers tags | wc -l
-  kvctl -k sets exists tags/red && echo it is one")]
+  kvctl -k sets exists tags/red && echo member")]
 pub(crate) struct Smembers {
-    /// The set
+    /// Name of the set
     #[arg(value_name = "SET")]
     pub set: OsString,
-    /// Stop after so many [default: all]
+    /// Maximum number of members to list [default: all]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub limit: Option<u32>,
 }

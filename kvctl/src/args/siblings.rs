@@ -6,18 +6,18 @@ use std::ffi::OsString;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Siblings {
-    /// List the keys that have several concurrent values
+    /// List the keys that have siblings (concurrent values)
     #[command(after_help = "\
-Reads the whole keyspace for it.
+This command scans the whole keyspace.
 
 Examples:
   kvctl siblings list
   kvctl siblings list --prefix cart: -o jsonl | jq -r .key_b64 | while read -r key; do kvctl resolve --key-b64 \"$key\" --pick newest; done")]
     List {
-        /// Only keys that start so
+        /// List only keys with this prefix
         #[arg(long, value_name = "TEXT")]
         prefix: Option<OsString>,
-        /// Stop after so many
+        /// Maximum number of keys to list
         #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
         limit: u32,
     },
@@ -25,13 +25,13 @@ Examples:
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Puts one value in place of all that the key has now. With --exec a command merges them: it is run by
-sh, gets the values on its standard input, each beginning on a line of its own, and as files \"$1\",
-\"$2\" and so on; what it prints is the value, byte for byte. If it fails nothing is put. If somebody
-writes the key meanwhile it is run again with what there is then.
+Replaces all current values of the key with a single value. With --exec, a command run by sh merges
+the siblings. It receives them on standard input, each starting on a new line, and as the files
+\"$1\", \"$2\" and so on. Its unmodified output becomes the new value. If the command fails, nothing
+is written. If the key is modified concurrently, the command runs again with the new siblings.
 
-Without --plain-integers, --pick refuses several integers if one of them is a counter or was
-written below protocol level 4. To sum them, run `kvctl incr KEY --by 0`.
+Without --plain-integers, --pick refuses several integers if one of them is a counter or was written
+below protocol level 4. To sum them, run `kvctl incr KEY --by 0`.
 
 Examples:
   kvctl resolve cart:7 --pick newest
@@ -41,16 +41,16 @@ Examples:
 pub(crate) struct Resolve {
     #[command(flatten)]
     pub key: OneKey,
-    /// The value that stays: its number, `newest` (by writers' clocks), or how its SHA-256 begins
+    /// Sibling to keep: its index, `newest` (by the writers' clocks), or a prefix of its SHA-256
     #[arg(long, value_name = "N|newest|sha256:HEX", value_parser = parse_pick, required_unless_present = "exec")]
     pub pick: Option<Pick>,
-    /// A command that makes one value of them
+    /// Shell command that merges the siblings into one value
     #[arg(long, value_name = "COMMAND", conflicts_with = "pick")]
     pub exec: Option<OsString>,
     /// Allow --pick to discard integers, which would lose part of a counter
     #[arg(long, conflicts_with = "exec")]
     pub plain_integers: bool,
-    /// Print the value and put nothing
+    /// Print the resolved value without writing it
     #[arg(long)]
     pub dry_run: bool,
     #[command(flatten)]
@@ -59,8 +59,9 @@ pub(crate) struct Resolve {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Opens the value in $VISUAL, $EDITOR or vi, and puts what was saved in place of what was read. A value
-that somebody else puts meanwhile stays beside it. Of several values all are shown, to be made one.
+Opens the value in $VISUAL, $EDITOR or vi, and replaces it with the saved file. A value written
+concurrently by another client is kept as a sibling. If the key has siblings, all of them are shown
+so that you can merge them.
 
 Examples:
   kvctl edit config/app.json
@@ -72,12 +73,12 @@ pub(crate) struct Edit {
     pub quorum: WriteQuorum,
 }
 
-/// Which of several values stays.
+/// The sibling that `resolve --pick` keeps.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Pick {
     Number(usize),
     Newest,
-    /// The start of a SHA-256, in hex.
+    /// A hex prefix of the value's SHA-256.
     Sha256(String),
 }
 
@@ -89,11 +90,11 @@ fn parse_pick(text: &str) -> Result<Pick, String> {
         let is_hex = !digits.is_empty() && digits.chars().all(|digit| digit.is_ascii_hexdigit());
         return is_hex
             .then(|| Pick::Sha256(digits.to_lowercase()))
-            .ok_or_else(|| "has no hex digits behind sha256:".to_owned());
+            .ok_or_else(|| "expected hex digits after sha256:".to_owned());
     }
     text.parse()
         .map(Pick::Number)
-        .map_err(|_| "is neither a number nor `newest` nor `sha256:` and hex digits".to_owned())
+        .map_err(|_| "expected a sibling index, `newest`, or `sha256:` followed by hex digits".to_owned())
 }
 
 #[cfg(test)]

@@ -8,32 +8,33 @@ use clap::{Args, Subcommand, ValueEnum};
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// What becomes of a plan once it is made.
+/// Flags that control how a plan is applied.
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Plan")]
 #[group(id = "apply_flags")]
 pub(crate) struct Apply {
-    /// Show the plan and change nothing
+    /// Show the plan without applying it
     #[arg(long)]
     pub dry_run: bool,
-    /// Apply although this check fails, as the refusal names it: data-loss, second-majority, minority
+    /// Apply the plan even if this safety check fails: data-loss, second-majority or minority
     #[arg(long, value_name = "CHECK", value_delimiter = ',')]
     pub force: Vec<String>,
-    /// Your name for the operation. Repeated with the same name, the command waits for that operation and starts none
+    /// Idempotency key for the operation; repeating the command with the same name waits for the
+    /// existing operation
     #[arg(long, value_name = "NAME", value_parser = parse_op_id)]
     pub op_id: Option<String>,
-    /// Print the operation's id and do not wait for its end
+    /// Print the operation ID and return without waiting for completion
     #[arg(long)]
     pub no_wait: bool,
-    /// Stop waiting when nothing has moved for this long; the operation goes on
+    /// Stop waiting after this long without progress; the operation continues
     #[arg(long, value_name = "TIME", default_value = "5m", value_parser = parse_duration)]
     pub stall_timeout: Duration,
 }
 
-/// A change that may join those of an earlier plan.
+/// Flags for a change that can be combined with a saved plan.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Propose {
-    /// Add to the changes of this plan, so that all are made as one
+    /// Combine this change with a saved plan and apply both as one operation
     #[arg(long, value_name = "PLAN", help_heading = "Plan")]
     pub from: Option<PathBuf>,
     #[command(flatten)]
@@ -42,21 +43,22 @@ pub(crate) struct Propose {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Shows the plan, asks, and waits until the nodes have their copies. Every node must be running,
-blank and reachable at its address from every other node.
+Shows the plan, prompts for confirmation, and waits until the new nodes have received their data.
+Every new node must be running, blank (not yet in a cluster), and reachable at its address from
+every other node.
 
 Examples:
   kvctl nodes add n4=10.0.1.4:7400 --zone a
   kvctl nodes add n4=10.0.1.4 n5=10.0.1.5 n6=10.0.1.6 --zone a,b,c --dry-run
   kvctl nodes add n4=10.0.1.4 --yes --op-id deploy-812 -o json | jq -r .data.op")]
 pub(crate) struct Add {
-    /// The new members
+    /// Names and addresses of the new nodes
     #[arg(value_name = "NODE=HOST:PORT", required = true, value_parser = parse_member)]
     pub members: Vec<(String, String)>,
-    /// Zone of each in order, or one for all
+    /// Zone of each new node in order, or a single zone for all of them
     #[arg(long, value_name = "ZONE,…", value_delimiter = ',')]
     pub zone: Vec<String>,
-    /// Weight of each in order, or one for all
+    /// Weight of each new node in order, or a single weight for all of them
     #[arg(long, value_name = "WEIGHT,…", value_delimiter = ',')]
     pub weight: Vec<u32>,
     #[command(flatten)]
@@ -65,18 +67,19 @@ pub(crate) struct Add {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-A node hands on what it holds and then leaves. With --dead it gives nothing: the others rebuild its
-copies from theirs, and what only it had is lost, which needs --force=data-loss.
+A node transfers its data to the remaining nodes and then leaves. With --dead, its replicas are
+rebuilt from the other nodes instead. Data stored only on a dead node is lost, which requires
+--force=data-loss.
 
 Examples:
   kvctl nodes remove n4
   kvctl nodes remove n4 n5 --dry-run
   kvctl nodes remove n7 --dead --yes --force=data-loss")]
 pub(crate) struct Remove {
-    /// The nodes
+    /// Nodes to remove
     #[arg(value_name = "NODE", required = true)]
     pub nodes: Vec<String>,
-    /// They do not come back
+    /// Treat the nodes as permanently lost and rebuild their data from other replicas
     #[arg(long)]
     pub dead: bool,
     #[command(flatten)]
@@ -85,20 +88,20 @@ pub(crate) struct Remove {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-The new node takes the old one's place: only its copies move. Zone and weight are as the old one
-has them unless they are given.
+The new node takes over the old node's partitions, and no other data moves. It inherits the old
+node's zone and weight unless --zone or --weight is given.
 
 Examples:
   kvctl nodes replace n4 --with n16=10.0.1.16:7400
   kvctl nodes replace n7 --with n16=10.0.1.16:7400 --dead --yes")]
 pub(crate) struct Replace {
-    /// The node that goes
+    /// Node to replace
     #[arg(value_name = "NODE")]
     pub node: String,
-    /// The node that comes
+    /// Name and address of the new node
     #[arg(long, value_name = "NODE=HOST:PORT", value_parser = parse_member)]
     pub with: (String, String),
-    /// It does not come back
+    /// Treat the old node as permanently lost and rebuild its data from other replicas
     #[arg(long)]
     pub dead: bool,
     /// Zone of the new node
@@ -124,38 +127,39 @@ pub(crate) struct Set {
     pub propose: Propose,
 }
 
-/// What can be changed of a node.
+/// The node attributes that `nodes set` can change.
 #[derive(Clone, Debug, Args)]
 #[group(required = true, multiple = true)]
 pub(crate) struct Attributes {
-    /// Its share of the data, relative to other nodes
+    /// Weight that determines the node's share of the data relative to other nodes
     #[arg(long, value_name = "WEIGHT", value_parser = clap::value_parser!(u32).range(1..))]
     pub weight: Option<u32>,
-    /// Its zone: copies of a key are put in different ones
+    /// Zone of the node; a key's replicas are placed in different zones
     #[arg(long, value_name = "ZONE")]
     pub zone: Option<String>,
-    /// Where the other nodes reach it
+    /// Address at which other nodes reach this node
     #[arg(long, value_name = "HOST:PORT")]
     pub address: Option<String>,
 }
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-The node goes on as a replica; clients are told to take another. Asks before it acts.
+A drained node continues to serve as a replica, but tells clients to use another node. Prompts for
+confirmation.
 
 Examples:
   kvctl nodes drain n4 --wait && ssh n4 systemctl restart kvd")]
 pub(crate) struct Drain {
     #[arg(value_name = "NODE")]
     pub node: String,
-    /// Wait until no request is under way there; --timeout bounds it
+    /// Wait until the node has no requests in flight, up to --timeout
     #[arg(long)]
     pub wait: bool,
 }
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
---timeout bounds the wait (exit 7).
+Exits 7 if --timeout expires first.
 
 Examples:
   kvctl nodes wait n4 --for up --timeout 2m
@@ -164,19 +168,19 @@ Examples:
 pub(crate) struct WaitNode {
     #[arg(value_name = "NODE")]
     pub node: String,
-    /// What for
-    #[arg(long = "for", value_enum, value_name = "WHAT")]
+    /// Condition to wait for
+    #[arg(long = "for", value_enum, value_name = "CONDITION")]
     pub target: WaitFor,
 }
 
-/// What `nodes wait` waits for.
+/// The condition that `nodes wait` waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum WaitFor {
-    /// It is up
+    /// The node is up
     Up,
-    /// It is a member with all its copies, is up, and is known to lack nothing
+    /// The node is an up member that has all its replicas and is not missing any writes
     InSync,
-    /// It is no node of the cluster
+    /// The node is no longer a cluster member
     Left,
 }
 
@@ -186,10 +190,10 @@ Examples:
   kvctl rebalance --dry-run
   kvctl rebalance --threshold 5% --throttle 60MiB/s --yes")]
 pub(crate) struct Rebalance {
-    /// Do nothing if every node is this close to its fair share, relative to it
+    /// Skip rebalancing if every node is within this fraction of its fair share, such as 5%
     #[arg(long, value_name = "SHARE", value_parser = parse_ratio)]
     pub threshold: Option<f64>,
-    /// Limit of what each node receives per second
+    /// Maximum inbound transfer rate per node, such as 60MiB/s
     #[arg(long, value_name = "RATE", value_parser = parse_rate)]
     pub throttle: Option<u64>,
     #[command(flatten)]
@@ -198,12 +202,12 @@ pub(crate) struct Rebalance {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Quorum {
-    /// Show what N, R and W of a keyspace mean as nodes are now
+    /// Show the guarantees of a keyspace's N, R and W, given the current node states
     #[command(
         after_help = "Examples:\n  kvctl quorum show\n  kvctl quorum show -k billing -o json"
     )]
     Show,
-    /// Say in sentences what the values of a keyspace mean, or what others would
+    /// Explain a keyspace's current or proposed quorum settings in plain language
     #[command(
         after_help = "Examples:\n  kvctl quorum explain -k billing\n  kvctl quorum explain --r 1 --w 1"
     )]
@@ -211,7 +215,7 @@ pub(crate) enum Quorum {
         #[command(flatten)]
         what: Others,
     },
-    /// Change N, R, W or the mode of a keyspace
+    /// Change a keyspace's N, R, W or consistency mode
     #[command(
         after_help = "Examples:\n  kvctl quorum set -k billing --w 2\n  kvctl quorum set -k billing --n 5 --r 3 --w 3 --dry-run"
     )]
@@ -221,7 +225,7 @@ pub(crate) enum Quorum {
         #[command(flatten)]
         propose: Propose,
     },
-    /// Say what other values would mean as nodes are now; nothing is changed
+    /// Preview the effect of different quorum settings without changing anything
     #[command(
         name = "what-if",
         after_help = "Examples:\n  kvctl quorum what-if -k billing --w 2\n  kvctl quorum what-if --r 1 --w 3 -o json"
@@ -232,73 +236,76 @@ pub(crate) enum Quorum {
     },
 }
 
-/// Other values of a keyspace, if any.
+/// Optional overrides for a keyspace's quorum settings.
 #[derive(Clone, Copy, Debug, Default, Args)]
 pub(crate) struct Others {
-    /// Copies of each key
+    /// Number of replicas of each key
     #[arg(long, value_name = "N")]
     pub n: Option<u32>,
-    /// Replicas that must answer a get
+    /// Number of replicas that must respond to a get
     #[arg(long, value_name = "N")]
     pub r: Option<u32>,
-    /// Replicas that must have a put on disk
+    /// Number of replicas that must persist a put
     #[arg(long, value_name = "N")]
     pub w: Option<u32>,
-    /// Whether fallbacks count toward W
+    /// Consistency mode; only sloppy counts fallback nodes toward W
     #[arg(long, value_enum, value_name = "MODE")]
     pub mode: Option<ModeArg>,
 }
 
-/// The same, of which there has to be one.
+/// Quorum settings, at least one of which is required.
 #[derive(Clone, Copy, Debug, Default, Args)]
 #[group(required = true, multiple = true)]
 pub(crate) struct QuorumFlags {
-    /// Copies of each key
+    /// Number of replicas of each key
     #[arg(long, value_name = "N")]
     pub n: Option<u32>,
-    /// Replicas that must answer a get
+    /// Number of replicas that must respond to a get
     #[arg(long, value_name = "N")]
     pub r: Option<u32>,
-    /// Replicas that must have a put on disk
+    /// Number of replicas that must persist a put
     #[arg(long, value_name = "N")]
     pub w: Option<u32>,
-    /// Whether fallbacks count toward W
+    /// Consistency mode; only sloppy counts fallback nodes toward W
     #[arg(long, value_enum, value_name = "MODE")]
     pub mode: Option<ModeArg>,
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Plan {
-    /// Make a plan and show it; nothing is changed
+    /// Create and show a plan without applying it
     #[command(
-        after_help = "Examples:\n  kvctl plan create -f topology.toml --out p.json\n  kvctl plan create --undo op-7f3a1b2c --out p.json\n  kvctl nodes add n4=10.0.1.4 --dry-run -o json > p.json    # any change makes one"
+        after_help = "Examples:\n  kvctl plan create -f topology.toml --out p.json\n  kvctl plan create \
+             --undo op-7f3a1b2c --out p.json\n  kvctl nodes add n4=10.0.1.4 --dry-run -o json > \
+             p.json    # any dry run prints a plan"
     )]
     Create {
         #[command(flatten)]
         source: PlanSource,
-        /// Keep it in this file
+        /// Save the plan to this file
         #[arg(long, value_name = "FILE")]
         out: Option<PathBuf>,
     },
-    /// Show a plan that was kept
+    /// Show a saved plan
     #[command(after_help = "Examples:\n  kvctl plan show p.json")]
     Show {
         #[arg(value_name = "PLAN")]
         file: PathBuf,
     },
-    /// Say how a declared topology differs from the cluster
+    /// Show the differences between a topology file and the cluster
     #[command(
-        after_help = "Examples:\n  kvctl plan diff -f topology.toml --exit-code    # 0: as declared, 11: not"
+        after_help = "Examples:\n  kvctl plan diff -f topology.toml --exit-code    # exit 0 if identical, \
+             11 if different"
     )]
     Diff {
-        /// The declared topology
+        /// Topology file (TOML)
         #[arg(short, long, value_name = "FILE")]
         file: PathBuf,
-        /// Exit 11 if it differs
+        /// Exit 11 if there are differences
         #[arg(long)]
         exit_code: bool,
     },
-    /// Apply a plan that was kept; exit 4 if the cluster has changed since
+    /// Apply a saved plan; exit 4 if the cluster has changed since the plan was created
     #[command(
         after_help = "Examples:\n  kvctl plan apply p.json\n  kvctl plan apply p.json --yes --op-id deploy-812"
     )]
@@ -308,7 +315,7 @@ pub(crate) enum Plan {
         #[command(flatten)]
         apply: Apply,
     },
-    /// Remove the file of a plan
+    /// Delete a saved plan file
     #[command(after_help = "Examples:\n  kvctl plan discard p.json")]
     Discard {
         #[arg(value_name = "PLAN")]
@@ -316,65 +323,66 @@ pub(crate) enum Plan {
     },
 }
 
-/// What a plan is made of.
+/// The input from which a plan is created.
 #[derive(Clone, Debug, Args)]
 #[group(required = true, multiple = false)]
 pub(crate) struct PlanSource {
-    /// What the cluster is to be, as TOML: `[[nodes]]` with name, address, zone, weight; `[[keyspaces]]`
-    /// with name, n, r, w, mode; spread. What the file has no section for stays as it is
+    /// Topology file (TOML) with `[[nodes]]` (name, address, zone, weight), `[[keyspaces]]` (name,
+    /// n, r, w, mode) and spread; omitted sections are left unchanged
     #[arg(short, long, value_name = "FILE")]
     pub file: Option<PathBuf>,
-    /// Change back what this operation changed
+    /// Revert the changes made by this operation
     #[arg(long, value_name = "OP")]
     pub undo: Option<String>,
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Ops {
-    /// List operations: those under way, and recent ones
+    /// List running and recent operations
     #[command(after_help = "Examples:\n  kvctl ops list\n  kvctl ops list -o json")]
     List,
-    /// Show one operation: what moves, how fast, what is stuck and why
+    /// Show an operation's transfers, their rate, and the reason for any stall
     #[command(after_help = "Examples:\n  kvctl ops show op-7f3a1b2c\n  kvctl ops show deploy-812")]
     Show {
         #[arg(value_name = "OP")]
         op: String,
     },
-    /// Wait until an operation is done; --timeout bounds it (exit 7)
+    /// Wait for an operation to finish; exit 7 if --timeout expires first
     #[command(
         after_help = "Examples:\n  kvctl ops wait op-7f3a1b2c\n  kvctl ops wait deploy-812 --timeout 30m"
     )]
     Wait {
         #[arg(value_name = "OP")]
         op: String,
-        /// Stop waiting when nothing has moved for this long; the operation goes on
+        /// Stop waiting after this long without progress; the operation continues
         #[arg(long, value_name = "TIME", default_value = "5m", value_parser = parse_duration)]
         stall_timeout: Duration,
     },
-    /// Stop moving data; what is written goes on
+    /// Pause an operation's data transfers; client writes continue
     #[command(after_help = "Examples:\n  kvctl ops pause op-7f3a1b2c")]
     Pause {
         #[arg(value_name = "OP")]
         op: String,
     },
-    /// Move data again
+    /// Resume a paused operation's data transfers
     #[command(after_help = "Examples:\n  kvctl ops resume op-7f3a1b2c")]
     Resume {
         #[arg(value_name = "OP")]
         op: String,
     },
-    /// Limit what each node receives per second
+    /// Limit an operation's inbound transfer rate per node
     #[command(
         after_help = "Examples:\n  kvctl ops throttle op-7f3a1b2c 30MiB/s\n  kvctl ops throttle op-7f3a1b2c none"
     )]
     Throttle {
         #[arg(value_name = "OP")]
         op: String,
-        /// Such as 60MiB/s; `none` is no limit
+        /// Maximum rate, such as 60MiB/s, or `none` for no limit
         #[arg(value_name = "RATE", value_parser = parse_rate)]
         rate: u64,
     },
-    /// Change back what an operation under way changes; what has not moved stays
+    /// Cancel a running operation and revert its changes; data that has not moved yet stays in
+    /// place
     #[command(after_help = "Examples:\n  kvctl ops cancel op-7f3a1b2c")]
     Cancel {
         #[arg(value_name = "OP")]
@@ -386,14 +394,14 @@ pub(crate) enum Ops {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Exit 0 if every rule holds, 11 if not. Rules:
-  healthy              the cluster's verdict is ok
-  ring-agreed          all live nodes name the same ring
-  margin>=N            N more replicas of any key may go until some R or W cannot be met
-  lag<TIME             no node lacks a write older than this
-  checked<TIME         every node was found equal to its peers within this time
-  no-ops               nothing is being moved
-  safe-to-stop:NODE    no request fails if this node stops
+Exits 0 if every rule holds, and 11 otherwise. Rules:
+  healthy              the overall cluster health is ok
+  ring-agreed          all live nodes report the same ring version
+  margin>=N            every key can lose N more replicas and still meet R and W
+  lag<TIME             no node is missing a write older than TIME
+  checked<TIME         every node was verified in sync with its peers within TIME
+  no-ops               no operation is moving data
+  safe-to-stop:NODE    stopping NODE would not cause requests to fail
 
 Examples:
   kvctl check
@@ -403,7 +411,7 @@ pub(crate) struct Check {
     /// Rules that must hold
     #[arg(long, value_name = "RULE,…", value_delimiter = ',', default_value = "healthy", value_parser = parse_rule)]
     pub require: Vec<Rule>,
-    /// Wait until they hold, or --timeout has passed
+    /// Wait until all rules hold or --timeout expires
     #[arg(long)]
     pub wait: bool,
 }
@@ -412,7 +420,7 @@ fn parse_op_id(text: &str) -> Result<String, String> {
     let allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
     match text {
         text if (1..=64).contains(&text.len()) && text.chars().all(allowed) => Ok(text.to_owned()),
-        _ => Err("must be 1 to 64 of A-Z a-z 0-9 . _ -".to_owned()),
+        _ => Err("must be 1 to 64 characters from A-Z a-z 0-9 . _ -".to_owned()),
     }
 }
 
@@ -434,7 +442,7 @@ mod tests {
     #[test]
     fn a_wait_ends_when_nothing_has_moved_for_5_minutes() {
         let cli = Cli::try_parse_from(["kvctl", "nodes", "remove", "n1"]).unwrap();
-        let Command::Nodes(Nodes::Remove(remove)) = cli.command else { panic!("not a remove") };
+        let Command::Nodes(Nodes::Remove(remove)) = cli.command else { panic!("expected a remove command") };
         assert_eq!(remove.propose.apply.stall_timeout, Duration::from_secs(300));
     }
 

@@ -12,16 +12,17 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     Ok(Duration::from_millis(ms))
 }
 
-/// Bytes a second: `60MiB/s`, `60MiB`, `500KB/s`; `0` and `none` are no bound, which is 0.
+/// Parses a rate in bytes per second, such as `60MiB/s`, `60MiB` or `500KB/s`. Returns 0, meaning
+/// unlimited, for `0` and `none`.
 pub(crate) fn parse_rate(text: &str) -> Result<u64, String> {
     if matches!(text, "0" | "none") {
         return Ok(0);
     }
     let amount = text.strip_suffix("/s").unwrap_or(text);
-    parse_size(amount).map_err(|why| format!("{why}, such as 60MiB/s; `none` is no limit"))
+    parse_size(amount).map_err(|why| format!("{why}, such as 60MiB/s, or `none` for no limit"))
 }
 
-/// A share: `5%` or `0.05`.
+/// Parses a fraction written as `5%` or `0.05`.
 pub(crate) fn parse_ratio(text: &str) -> Result<f64, String> {
     let ratio = match text.strip_suffix('%') {
         Some(percent) => percent.parse::<f64>().map(|percent| percent / 100.0),
@@ -30,10 +31,10 @@ pub(crate) fn parse_ratio(text: &str) -> Result<f64, String> {
     ratio
         .ok()
         .filter(|ratio| (0.0..=1.0).contains(ratio))
-        .ok_or_else(|| "is not a share such as 5% or 0.05".to_owned())
+        .ok_or_else(|| "must be a fraction such as 5% or 0.05".to_owned())
 }
 
-/// Bytes with their unit: `100B`, `4KiB`.
+/// Parses a byte count with a unit, such as `100B` or `4KiB`.
 pub(crate) fn parse_size(text: &str) -> Result<u64, String> {
     let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
     let (number, unit) = text.split_at(digits);
@@ -45,14 +46,14 @@ pub(crate) fn parse_size(text: &str) -> Result<u64, String> {
         "KiB" => 1 << 10,
         "MiB" => 1 << 20,
         "GiB" => 1 << 30,
-        _ => return Err("is not a number of bytes with its unit".to_owned()),
+        _ => return Err("must be a number of bytes with a unit".to_owned()),
     };
     number
         .parse::<u64>()
         .ok()
         .and_then(|number| number.checked_mul(factor))
         .filter(|bytes| *bytes > 0)
-        .ok_or_else(|| "is not a number of bytes that can be".to_owned())
+        .ok_or_else(|| "must be a positive 64-bit number of bytes".to_owned())
 }
 
 #[cfg(test)]

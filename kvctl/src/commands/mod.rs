@@ -44,13 +44,13 @@ pub(crate) async fn run(settings: Settings, command: Command) -> Result<Exit, Fa
     let settings = patient(in_a_form_of(served, settings), &command);
     let connection = Connection::new(&settings);
     let done = dispatch(&settings, &connection, command).await;
-    // An answer such as "no such key" comes from a live cluster as well.
+    // An error response such as "key not found" also shows that the cluster is reachable.
     connection.remember().await;
     done
 }
 
-/// The formats of a command's answer. `table` is also the form of what has no columns: a value, or
-/// nothing at all.
+/// Returns the output formats that a command supports. `table` also covers output without columns,
+/// such as a value or no output at all.
 fn formats(command: &Command) -> &'static [Format] {
     use Format::{Json, Jsonl, Name, Raw, Svg, Table, Tsv, Wide};
     match command {
@@ -60,7 +60,7 @@ fn formats(command: &Command) -> &'static [Format] {
         Command::Bench(args) if !args.clean => &[Table, Wide, Json, Jsonl, Tsv],
         Command::Events(args) if args.follow => &[Table, Jsonl],
         Command::Events(_) => &[Table, Wide, Json, Jsonl, Tsv],
-        // They print nothing.
+        // These commands print nothing.
         Command::Bench(_) | Command::Dump(_) | Command::Plan(Plan::Discard { .. }) => &[Table],
         Command::Put(_)
         | Command::Delete(_)
@@ -93,19 +93,19 @@ fn check_format(typed: Format, served: &[Format]) -> Result<(), Failure> {
         name.map(|name| name.get_name().to_owned()).unwrap_or_default()
     };
     let served: Vec<String> = served.iter().map(name).collect();
-    let what = format!("this command has no -o {}", name(&typed));
-    Err(Failure::usage(what).why(format!("it has: {}", served.join(", "))))
+    let what = format!("this command does not support -o {}", name(&typed));
+    Err(Failure::usage(what).why(format!("supported formats: {}", served.join(", "))))
 }
 
-/// A preference for a form that the command does not have is left aside. One for JSON goes on to hold
-/// for its errors.
+/// Falls back to `table` if the command does not support the configured format. A JSON format is
+/// kept, because it still applies to errors.
 fn in_a_form_of(served: &[Format], settings: Settings) -> Settings {
     let keeps = served.contains(&settings.format) || settings.format.is_json();
     Settings { format: if keeps { settings.format } else { Format::Table }, ..settings }
 }
 
-/// Of a command that waits, `--timeout` is for the whole of it: one call gets no more than usual,
-/// or a node that hangs would be all that was ever asked.
+/// Caps the per-request timeout for commands that wait. Their `--timeout` limits the total wait,
+/// and without the cap one hung node could use all of it.
 fn patient(settings: Settings, command: &Command) -> Settings {
     let waits = matches!(
         command,

@@ -26,23 +26,23 @@ use std::path::Path;
 
 pub(crate) use verify::Verified;
 
-/// A backup, as scripts read it.
+/// A backup in JSON output.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct BackupJson {
-    /// What it is called: its directory.
+    /// The backup's name, which is also the name of its directory.
     backup: String,
     made_at: String,
     cluster: ClusterName,
-    /// Whether every part of it was read from enough replicas.
+    /// Whether all data was read from enough replicas.
     complete: bool,
-    /// Nodes that some part had to do without.
+    /// Nodes that were unavailable while some of the data was read.
     missing: Vec<String>,
     keyspaces: Vec<KeyspaceJson>,
-    /// All its files, those that it shares with other backups too.
+    /// Total size of the backup's files, including files shared with other backups.
     file_bytes: String,
 }
 
-/// What a backup holds of a keyspace.
+/// Statistics for one keyspace in a backup.
 #[derive(Debug, JsonSchema, Serialize)]
 struct KeyspaceJson {
     keyspace: String,

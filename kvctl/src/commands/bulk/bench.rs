@@ -43,16 +43,16 @@ use std::time::{Duration, Instant};
 use transport::RequestOptions;
 use workload::Workload;
 
-/// Values that clients send or receive at a time, together.
+/// Maximum total size of the values that all clients have in flight.
 const UNDER_WAY_BYTES_MAX: u64 = 1 << 30;
 
-/// A run leaves this share of what is free on each node's disk.
+/// Fraction of each node's free disk space that a run must leave unused.
 const DISK_LEFT: f64 = 0.5;
 
-/// How often is said how it goes.
+/// Interval between progress updates.
 const SHOWN_EVERY: Duration = Duration::from_secs(1);
 
-/// Values that are not there yet when all is over get so long to arrive.
+/// Time allowed for missing values to propagate during the final verification.
 const ARRIVAL: Duration = Duration::from_secs(10);
 
 pub(crate) async fn run(
@@ -67,27 +67,27 @@ pub(crate) async fn run(
     let keyspace = keyspace(&view, &settings.keyspace)?;
     check(&args, &view, &keyspace)?;
     let nodes = nodes(&view, &args.via)?;
-    if_protected(settings, "loading the cluster with requests").await?;
+    if_protected(settings, "running a benchmark").await?;
     let run = Arc::new(prepare(settings, &args, &nodes)?);
     let prefix = run.options.records.prefix();
     note(
         settings,
         &format!(
-            "writes {} of {} below {prefix} in keyspace {}{}",
+            "writing {} of {} under {prefix} in keyspace {}{}",
             counted(args.keys.into(), "key"),
             sizes(args.size),
             settings.keyspace,
-            if args.keep { "" } else { ", and deletes them at the end" },
+            if args.keep { "" } else { "; they are deleted at the end" },
         ),
     );
-    let clean = format!("keys below {PREFIX} stay; to delete them: kvctl bench --clean");
+    let clean = format!("keys under {PREFIX} remain; to delete them: kvctl bench --clean");
     settings.parting.set(clean.clone());
     let clients = run.connect(args.clients.into()).await?;
     let outcome = measure(settings, &args, &run, &view, clients).await;
     if args.keep {
         note(settings, &clean);
     } else if let Err(failure) = delete(settings, &run, args.clients.into()).await {
-        // What was measured is worth as much as before.
+        // A failed cleanup does not invalidate the measurements.
         note(settings, &format!("warning: {failure}"));
         note(settings, &clean);
     }
@@ -96,7 +96,7 @@ pub(crate) async fn run(
     Ok(measured.exit(&keyspace, &run.options))
 }
 
-/// Loads the keys, asks for them, and looks at all of them again.
+/// Loads the keys, runs the workload and, if requested, verifies all keys.
 async fn measure(
     settings: &Settings,
     args: &args::Bench,
@@ -110,11 +110,11 @@ async fn measure(
     let schedule = Arc::new(Schedule::start(args.rate, args.warm_up, args.length));
     let counted_from = schedule.counted_from();
     let dial = http::Dial::new(settings).map_err(Failure::usage)?;
-    // Those that are not asked work too, as replicas.
+    // Include nodes that receive no client requests, because they still work as replicas.
     let up = view.nodes.iter().filter(|node| node.state() == NodeState::Up);
     let (names, addresses): (Vec<String>, Vec<String>) =
         up.map(|node| (node.name.clone(), node.address.clone())).unzip();
-    // Processor time is taken when counting begins and when it ends.
+    // Sample CPU time at the start and the end of the measurement.
     let used = async {
         tokio::time::sleep_until(counted_from.into()).await;
         let before = Used::now(&dial, &addresses).await;
@@ -126,7 +126,7 @@ async fn measure(
     let both = async { tokio::join!(asking, used) };
     let shown = watch(settings, "measuring", both, |live, since| {
         let recent = run.stats.drain(&mut counts);
-        // None while it warms up.
+        // The result is `None` during the warm-up.
         match Instant::now().checked_duration_since(counted_from) {
             None => live.show("warming up", 0, ""),
             Some(counted) => {
@@ -146,7 +146,8 @@ async fn measure(
     Ok(Measured { counts, unsent: schedule.unsent(), servers, here, verified })
 }
 
-/// Reads every key once more. What is not there may be on its way, and is looked at again.
+/// Reads every key once more. A key with an unexpected value is rechecked, because a write may
+/// still be propagating.
 async fn verify(
     settings: &Settings,
     run: &Arc<Run>,
@@ -175,7 +176,7 @@ async fn delete(settings: &Settings, run: &Arc<Run>, clients: usize) -> Result<(
     chore(settings, clients, Chore::Delete, run.ledger.given()).await.map(drop)
 }
 
-/// Has all clients together do something with every key.
+/// Uses all clients to run `chore` on every key.
 async fn chore(
     settings: &Settings,
     clients: Vec<Client>,
@@ -197,10 +198,10 @@ async fn chore(
         done.await.into_iter().unzip();
     let failed = outcomes.into_iter().find_map(Result::err);
     failed
-        .map_or(Ok(clients), |failure| Err(failure.state(format!("{doing} the keys was given up"))))
+        .map_or(Ok(clients), |failure| Err(failure.state(format!("{doing} the keys was aborted"))))
 }
 
-/// Waits for `work`, and shows now and then how it goes.
+/// Waits for `work` and periodically shows progress.
 async fn watch<T>(
     settings: &Settings,
     doing: &'static str,
@@ -252,12 +253,13 @@ fn prepare(settings: &Settings, args: &args::Bench, nodes: &[NodeView]) -> Resul
 fn keyspace(view: &ClusterView, name: &str) -> Result<Keyspace, Failure> {
     let mut all = view.keyspaces.iter().filter_map(|view| view.keyspace.as_ref());
     all.find(|keyspace| keyspace.name == name).cloned().ok_or_else(|| {
-        Failure::new(Exit::NotFound, "KEYSPACE_UNKNOWN", format!("there is no keyspace {name}"))
+        Failure::new(Exit::NotFound, "KEYSPACE_UNKNOWN", format!("keyspace {name} does not exist"))
             .advice("kvctl keyspaces list")
     })
 }
 
-/// The nodes that are asked: those that are named, or all that are up.
+/// Returns the nodes to send requests to: the named nodes, or all nodes that are up and not
+/// draining.
 fn nodes(view: &ClusterView, named: &[String]) -> Result<Vec<NodeView>, Failure> {
     let named = named.iter().map(|name| crate::commands::cluster::nodes::find(view, name).cloned());
     let named = named.collect::<Result<Vec<NodeView>, Failure>>()?;
@@ -267,13 +269,13 @@ fn nodes(view: &ClusterView, named: &[String]) -> Result<Vec<NodeView>, Failure>
     let up = view.nodes.iter().filter(|node| node.state() == NodeState::Up && !node.draining);
     let up: Vec<NodeView> = up.cloned().collect();
     match up.is_empty() {
-        true => Err(Failure::new(Exit::Unreachable, "UNREACHABLE", "no node takes requests")
+        true => Err(Failure::new(Exit::Unreachable, "UNREACHABLE", "no node is accepting requests")
             .advice("kvctl status")),
         false => Ok(up),
     }
 }
 
-/// Refuses what the cluster or this machine has no room for.
+/// Rejects options that exceed the limits of the cluster or of this machine.
 fn check(args: &args::Bench, view: &ClusterView, keyspace: &Keyspace) -> Result<(), Failure> {
     let Sizes { least, most } = args.size;
     let limit = match keyspace.value_bytes_max {
@@ -281,19 +283,19 @@ fn check(args: &args::Bench, view: &ClusterView, keyspace: &Keyspace) -> Result<
         limit => limit,
     };
     if most > limit {
-        let what = format!("keyspace {} takes no value of {}", keyspace.name, size(most.into()));
-        return Err(Failure::usage(what).why(format!("its longest are of {}", size(limit.into()))));
+        let what = format!("keyspace {} does not accept values of {}", keyspace.name, size(most.into()));
+        return Err(Failure::usage(what).why(format!("the maximum value size is {}", size(limit.into()))));
     }
     if args.verify && least < NUMBER_BYTES {
-        return Err(Failure::usage(format!("--verify needs values of at least {NUMBER_BYTES}B")));
+        return Err(Failure::usage(format!("--verify requires values of at least {NUMBER_BYTES}B")));
     }
     if args.verify && args.keys < args.clients.into() {
-        return Err(Failure::usage("--verify needs as many keys as there are clients"));
+        return Err(Failure::usage("--verify requires at least as many keys as clients"));
     }
     if u64::from(args.clients) * u64::from(most) > UNDER_WAY_BYTES_MAX {
         let bound = size(UNDER_WAY_BYTES_MAX);
-        let what = format!("so many clients with such values need more than {bound} at once");
-        return Err(Failure::usage(what).advice("fewer --clients, or a smaller --size"));
+        let what = format!("--clients and --size together would need more than {bound} of memory");
+        return Err(Failure::usage(what).advice("reduce --clients or --size"));
     }
     let average = f64::from(least).midpoint(f64::from(most));
     let written = f64::from(args.keys) * average * f64::from(keyspace.n);
@@ -303,16 +305,16 @@ fn check(args: &args::Bench, view: &ClusterView, keyspace: &Keyspace) -> Result<
         .filter(|(_, stats)| stats.disk_total_bytes > 0)
         .find(|(_, stats)| share > stats.disk_free_bytes as f64 * DISK_LEFT);
     full.map_or(Ok(()), |(node, stats)| {
-        let what = format!("the keys would take more than half of what is free on {}", node.name);
+        let what = format!("the benchmark keys would use more than half of the free disk space on {}", node.name);
         let (share, free) = (size(share as u64), size(stats.disk_free_bytes));
         Err(Failure::new(Exit::Refused, "DISK_FULL", what)
-            .why(format!("about {share} on each node; free there: {free}"))
+            .why(format!("about {share} is needed on each node, and that node has {free} free"))
             .state("nothing was written")
-            .advice("fewer --keys, or a smaller --size"))
+            .advice("reduce --keys or --size"))
     })
 }
 
-/// `1.0 KiB`, `100 B to 4.0 KiB`.
+/// Formats a size range, such as `1.0 KiB` or `100 B to 4.0 KiB`.
 fn sizes(Sizes { least, most }: Sizes) -> String {
     match least == most {
         true => size(most.into()),

@@ -15,13 +15,13 @@ use proto::v1::ScanItem;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-/// One value, as `load` reads it. Siblings are lines of the same key and context.
+/// One value in the format that `load` reads. Siblings are lines with the same key and context.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct Line {
     key_b64: String,
     value_b64: String,
     context: String,
-    /// Unix milliseconds; absent: it does not expire.
+    /// Expiry time in Unix milliseconds. Absent if the value does not expire.
     #[serde(skip_serializing_if = "Option::is_none")]
     expires_at_ms: Option<u64>,
 }
@@ -31,7 +31,7 @@ struct Dumper<'a> {
     args: &'a Dump,
     prefix: Bytes,
     tally: Tally,
-    /// Expiring values that were written as files, which cannot record an expiry.
+    /// Number of expiring values that were written as files, which cannot record an expiry.
     expiring_files: u64,
 }
 
@@ -54,7 +54,7 @@ pub(crate) async fn run(
     loop {
         let page = pages.page(settings, &wanted, &cursor).await.map_err(|failure| {
             let keys = dumper.tally.keys;
-            failure.state(format!("{keys} keys were dumped before; the dump is not complete"))
+            failure.state(format!("the dump is incomplete; {keys} keys were dumped before the error"))
         });
         let page = match page {
             Ok(page) => page,
@@ -84,7 +84,8 @@ impl Dumper<'_> {
         }
     }
 
-    /// Writes a page. What fails is reported, and the rest goes on: half a backup beats none.
+    /// Writes a page of keys. Reports failed keys and continues, because a partial dump is better
+    /// than none.
     fn emit(&mut self, items: &[ScanItem]) -> Result<(), Failure> {
         let mut text = String::new();
         for item in items.iter().filter(|item| !item.siblings.is_empty()) {
@@ -115,7 +116,7 @@ impl Dumper<'_> {
                     &item.siblings,
                     &format!("kvctl get {} --sibling all --out-dir DIR", key::typed(&item.key)),
                 )
-                .state("no file was written for it"));
+                .state("no file was written for this key"));
             };
             let below = item.key.strip_prefix(self.prefix.as_ref()).unwrap_or(&item.key);
             tree::write(folder, below, &only.value)?;
@@ -128,7 +129,8 @@ impl Dumper<'_> {
             if self.args.hash {
                 *text += &hash_line(&item.key, &sibling.value);
             } else if self.args.tree.is_none() {
-                // With -o json too: scripts read it line by line.
+                // Print one line per value even with -o json, because scripts read dumps line by
+                // line.
                 *text += &output::one_line(&Line {
                     key_b64: value::base64(&item.key),
                     value_b64: value::base64(&sibling.value),
@@ -140,7 +142,7 @@ impl Dumper<'_> {
         Ok(())
     }
 
-    /// The form that was asked for. A preference for answers does not change what a backup is.
+    /// Returns the format given with `-o`. A configured default format does not affect dumps.
     fn form(&self) -> Option<Format> {
         self.settings.typed_format.filter(|_| self.args.tree.is_none() && !self.args.hash)
     }
@@ -169,7 +171,7 @@ impl Dumper<'_> {
     }
 }
 
-/// As sha256sum prints it, so that two dumps can be compared with diff.
+/// Formats a line like `sha256sum`, so that two dumps can be compared with `diff`.
 fn hash_line(key: &[u8], bytes: &[u8]) -> String {
     format!("{}  {}\n", value::sha256(bytes), key::show(key))
 }

@@ -39,35 +39,36 @@ pub(crate) use expiry::Expiry;
 pub(crate) use item::{Item, Place, Value, Values};
 pub(crate) use source::{Items, Source};
 
-/// Bytes of values in memory at a time; when they are used up, reading waits.
+/// Memory budget for values, in KiB. Reading pauses when it is exhausted.
 const BUDGET_KIB: u32 = 256 * 1024;
 
-/// Read ahead of those that are loaded.
+/// Maximum number of items read ahead of the loader.
 const AHEAD: usize = 1024;
 
-/// Keys that are asked for by themselves, at a time.
+/// Maximum number of concurrent unbatched requests.
 const ALONE_MAX: usize = 64;
 
-/// Keys that wait for an earlier line of the same key; with more, reading waits.
+/// Maximum number of items waiting for an earlier line with the same key. Reading pauses at this
+/// limit.
 const WAITING_MAX: usize = 1024;
 
-/// How often a key is looked at again because somebody else wrote it meanwhile.
+/// Maximum number of attempts for a key that other clients write concurrently.
 const ROUNDS: usize = 4;
 
 /// Maximum number of unknown field names that a load warns about.
 const UNKNOWN_FIELDS_MAX: usize = 16;
 
-/// An item with its share of the memory.
+/// An item and its permit from the memory budget.
 type Loading = (Item, OwnedSemaphorePermit);
 
-/// A key that failed, as scripts read it.
+/// A key that failed to load, in JSON output.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct Unloaded {
-    /// The name of the failure, such as `SIBLINGS`.
+    /// The error code, such as `SIBLINGS`.
     error: &'static str,
     key: String,
     key_b64: String,
-    /// Where the source has it: a line, or a file.
+    /// The key's line number in the source, if the source is a text file.
     #[serde(skip_serializing_if = "Option::is_none")]
     line: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -76,7 +77,7 @@ pub(crate) struct Unloaded {
     words: Explained,
 }
 
-/// What became of one key.
+/// The result of loading one key.
 struct Loaded {
     key: Bytes,
     place: Place,
@@ -86,16 +87,16 @@ struct Loaded {
     outcome: Result<Done, Failure>,
 }
 
-/// How a key was left.
+/// The outcome for a key that loaded without error.
 enum Done {
-    /// It holds so many bytes of the source now.
+    /// The key was written. Contains the total size of its values.
     Stored(u64),
-    /// Likewise, but no replica could be read, so earlier values may return as siblings.
+    /// The key was written, but no replica could be read, so earlier values may return as siblings.
     StoredBlind(u64),
-    /// It did before.
+    /// The key already had these values. Contains their total size.
     Unchanged(u64),
     Skipped,
-    /// All of its values in the source have expired.
+    /// All of the key's values in the source have expired.
     Expired,
 }
 
@@ -109,11 +110,11 @@ struct Loader<'a> {
     alone: Semaphore,
 }
 
-/// What has to be seen of a key before a put of what it holds can be left out.
+/// The evidence required before the put of an already stored value can be skipped.
 struct Proof {
-    /// Replicas that are asked.
+    /// Number of replicas to read.
     r: u32,
-    /// Of those, how many must hold all that the key has.
+    /// Number of those replicas that must hold all of the key's values.
     w: u32,
 }
 
@@ -137,12 +138,12 @@ pub(crate) async fn run(
     store(settings, connection, &how, source).await
 }
 
-/// How values are stored.
+/// Options that control how values are stored.
 pub(crate) struct How {
-    /// Keys under way at a time.
+    /// Maximum number of keys in flight.
     pub parallel: usize,
     pub on_conflict: OnConflict,
-    /// Shorten an expiry beyond the keyspace's maximum TTL instead of rejecting the key.
+    /// Whether to shorten an expiry beyond the keyspace's maximum TTL instead of rejecting the key.
     pub cap_ttl: bool,
     pub integers: Integers,
     pub quorum: WriteQuorum,
@@ -171,7 +172,7 @@ impl How {
     }
 }
 
-/// Stores what a source has.
+/// Stores all items from a source.
 pub(crate) async fn store(
     settings: &Settings,
     connection: &Connection,
@@ -189,11 +190,11 @@ pub(crate) async fn store(
     let progress = Progress::new(settings, "load", total);
     tokio::select! {
         exit = loader.drain(read_ahead(items), progress) => exit,
-        () = asked.send(settings, connection, target, r) => unreachable!("the loader may still ask"),
+        () = asked.send(settings, connection, target, r) => unreachable!("the batcher runs for as long as the loader exists"),
     }
 }
 
-/// Reads a source on a thread of its own, as far ahead as there is memory.
+/// Reads a source on a separate thread, as far ahead as the memory budget allows.
 fn read_ahead(items: Items) -> mpsc::Receiver<Result<Loading, Failure>> {
     let (to, from) = mpsc::channel(AHEAD);
     let runtime = tokio::runtime::Handle::current();
@@ -212,10 +213,10 @@ fn read_ahead(items: Items) -> mpsc::Receiver<Result<Loading, Failure>> {
             }
         }
     });
-    // Its end alone would look like that of the source.
+    // Report a reader panic, which would otherwise look like the end of the source.
     tokio::spawn(async move {
         if let Err(fault) = reader.await {
-            let failure = Failure::internal(format!("reading the source: {fault}"));
+            let failure = Failure::internal(format!("failed to read the source: {fault}"));
             let _ = broken_off.send(Err(failure)).await;
         }
     });
@@ -256,11 +257,11 @@ impl Loader<'_> {
                 }
                 else => break,
             }
-            // With no node left the rest would only fail slowly, one after the other.
+            // If no node is reachable, the remaining keys would only fail slowly, one by one.
             if score.unreachable > 2 * parallel.min(ALONE_MAX) {
-                let what = "load stopped: no node reachable";
+                let what = "load stopped: no node is reachable";
                 let failure = Failure::new(Exit::Unreachable, "UNREACHABLE", what);
-                stopped = Some(failure.state("the rest of the source was not tried"));
+                stopped = Some(failure.state("the rest of the source was not loaded"));
                 break;
             }
         }
@@ -268,7 +269,8 @@ impl Loader<'_> {
         self.conclude(&score, stopped, &progress)
     }
 
-    /// Unknown fields are accepted, but a misspelled `ttl` must not go unnoticed.
+    /// Warns once about each unknown field. Such fields are accepted, but a misspelled `ttl` must
+    /// not go unnoticed.
     fn warn_of_unknown_fields(
         &self,
         item: &Item,
@@ -352,7 +354,7 @@ impl Loader<'_> {
         Loaded { key, place, source_bytes, is_capped, outcome }
     }
 
-    /// Makes a key hold these values, and no others if these are all.
+    /// Stores these values under a key. If `is_all` is set, the key ends up with no other values.
     async fn store(
         &self,
         key: &Bytes,
@@ -410,18 +412,19 @@ impl Loader<'_> {
                     outcome => outcome?,
                 };
             }
-            // More than were put: somebody else wrote it since it was looked at.
+            // More siblings than were written means that another client wrote the key after it was
+            // read.
             if !replaces || siblings <= values.len() {
                 return Ok(if is_blind { Done::StoredBlind(bytes) } else { Done::Stored(bytes) });
             }
         }
-        let what = format!("{} has several values: other clients keep writing it", key::show(key));
+        let what = format!("{} has siblings because other clients keep writing to it", key::show(key));
         Err(Failure::new(Exit::Conflict, "SIBLINGS", what)
-            .state("the loaded value is one of them; the same load again replaces them all"))
+            .state("the loaded value is one of the siblings; repeating the load replaces them all"))
     }
 
-    /// Whether a key that cannot be read may be written anyway. The write must be sloppy, and must
-    /// not displace a value that `--on-conflict` protects.
+    /// Returns whether a key that cannot be read may be written anyway. The write must be sloppy,
+    /// and must not displace a value that `--on-conflict` protects.
     fn may_write_blind(&self) -> bool {
         let is_sloppy = self.target.keyspace.mode() == Mode::Sloppy;
         let is_allowed = match self.how.on_conflict {
@@ -432,7 +435,7 @@ impl Loader<'_> {
         is_allowed && strict(&self.how.quorum).map_or(is_sloppy, |strict| !strict)
     }
 
-    /// What a key holds, and whether it is on as many replicas as a put of it would be.
+    /// Reads a key. Also returns whether its values are on as many replicas as a put would require.
     async fn look(&self, key: &Bytes) -> Result<(GetReply, bool), Failure> {
         let (reply, proven) = self.read(key).await?;
         // A linearizable read only returns what a majority holds, but does not list the replicas.
@@ -447,7 +450,8 @@ impl Loader<'_> {
             reply.siblings.iter().try_for_each(|sibling| value::verify(key, sibling))?;
             return Ok((reply, outcome.held_by >= self.proof.w));
         }
-        // Boxed, as the put below: few keys need it, and all would be as large.
+        // Boxed, like the put below, because few keys take this path and it would enlarge every
+        // future.
         Box::pin(self.look_alone(key)).await
     }
 
@@ -456,7 +460,7 @@ impl Loader<'_> {
         let Proof { r, w } = self.proof;
         match fetch(self.settings, self.connection, key, Some(r), true).await {
             Ok(reply) => {
-                // A fallback that answers holds nothing for certain.
+                // A response from a fallback does not prove that a value is stored.
                 let answers = reply.replicas.iter().map(|replica| replica.verdict());
                 let holding = answers.filter(|verdict| *verdict == Verdict::Match).count();
                 return Ok((reply, holding >= w as usize));
@@ -467,7 +471,7 @@ impl Loader<'_> {
         Ok((current(self.settings, self.connection, key).await?.reply, false))
     }
 
-    /// Gives how many values the key has then.
+    /// Sends a put and returns the key's resulting number of siblings.
     async fn put(&self, key: &Bytes, put: Put, only_if: OnlyIf) -> Result<usize, Failure> {
         let Put { value, expiry, context, instead, request_id } = put;
         let put = |context: Bytes| async {
@@ -497,7 +501,7 @@ impl Loader<'_> {
     }
 }
 
-/// Whether the key may have no more beside what it holds.
+/// Returns whether the error means that the key cannot take another sibling.
 fn is_full(failure: &Failure) -> bool {
     matches!(failure.code(), "OBJECT_TOO_LARGE" | "TOO_MANY_SIBLINGS")
 }
@@ -514,29 +518,29 @@ fn inflates_counter(key: &[u8]) -> Failure {
 }
 
 fn replaced_none(key: &[u8]) -> Failure {
-    let what = format!("{} has other values, and none was replaced", key::show(key));
+    let what = format!("{} has other values, which were not replaced", key::show(key));
     Failure::new(Exit::Conflict, "SIBLINGS", what)
-        .why("a line beside it cannot be read, and may hold one of them")
-        .state("the loaded value is one of its values")
+        .why("an adjacent line is unreadable and may contain one of those values")
+        .state("the loaded value is one of the key's siblings")
 }
 
-/// What came of all keys.
+/// Totals for all keys of a load.
 #[derive(Default)]
 struct Score {
     tally: Tally,
-    /// Skipped keys whose values had all expired.
+    /// Number of keys skipped because all their values had expired.
     expired: u64,
-    /// Keys that were written with a shortened expiry.
+    /// Number of keys written with a shortened expiry.
     capped: u64,
-    /// Keys that were written although none of their replicas could be read.
+    /// Number of keys written although none of their replicas could be read.
     blind: u64,
     exits: Vec<Exit>,
-    /// Keys that failed one after the other because no node was reachable.
+    /// Number of consecutive keys that failed because no node was reachable.
     unreachable: usize,
 }
 
 impl Score {
-    /// Counts a key; gives the report of one that failed.
+    /// Records a key's outcome. Returns a failure report if the key failed.
     fn count(&mut self, loaded: &Loaded) -> Option<Unloaded> {
         self.tally.source_bytes += loaded.source_bytes;
         match &loaded.outcome {
@@ -564,9 +568,10 @@ impl Score {
     }
 }
 
-/// Different keys are loaded side by side, what a source says of one key in its order.
+/// Per-key queues that let different keys load concurrently while items with the same key stay in
+/// source order.
 struct Turns<T> {
-    /// Of each key under way, what comes after it.
+    /// The items queued behind each key in flight.
     after: HashMap<Bytes, VecDeque<T>>,
     waiting: usize,
 }
@@ -578,7 +583,7 @@ impl<T> Default for Turns<T> {
 }
 
 impl<T> Turns<T> {
-    /// Gives the item back if it is its turn.
+    /// Returns the item if it can start immediately, and otherwise queues it.
     fn enter(&mut self, key: Bytes, item: T) -> Option<T> {
         if let Some(after) = self.after.get_mut(&key) {
             after.push_back(item);
@@ -589,7 +594,7 @@ impl<T> Turns<T> {
         Some(item)
     }
 
-    /// Whose turn it is when one of the key is done.
+    /// Marks the key's current item as finished and returns the next one, if any.
     fn leave(&mut self, key: &Bytes) -> Option<T> {
         let next = self.after.get_mut(key)?.pop_front();
         match next {
@@ -629,7 +634,7 @@ mod tests {
     fn a_fault_of_the_reader_is_not_taken_for_the_end_of_the_source() {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let next = runtime.block_on(async {
-            let faulty = std::iter::once_with(|| panic!("a fault"));
+            let faulty = std::iter::once_with(|| panic!("simulated reader panic"));
             read_ahead(Box::new(faulty)).recv().await
         });
         assert_eq!(next.unwrap().err().unwrap().exit, Exit::Internal);
@@ -645,6 +650,6 @@ mod tests {
         assert_eq!((turns.leave(&a), turns.leave(&b)), (Some(2), None));
         assert_eq!((turns.leave(&a), turns.leave(&a), turns.waiting), (Some(3), None, 0));
         assert_eq!(turns.enter(a, 5), Some(5));
-        assert_eq!(turns.after.len(), 1, "who is done is forgotten");
+        assert_eq!(turns.after.len(), 1, "finished keys must be removed");
     }
 }

@@ -7,17 +7,17 @@ use std::io;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Component, Path, PathBuf};
 
-/// A regular file below the directory.
+/// A regular file in a directory tree.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct TreeFile {
     pub path: PathBuf,
-    /// The path relative to the directory.
+    /// The path relative to the root of the tree.
     pub below: Vec<u8>,
     pub length: u64,
 }
 
-/// Every regular file below `folder`, in order of path. Symbolic links are not followed: they
-/// could lead out of the tree, or round in circles.
+/// Returns every regular file under `folder`, sorted by path. Symbolic links are not followed,
+/// because they could escape the tree or form cycles.
 pub(crate) fn walk(folder: &Path) -> Result<Vec<TreeFile>, Failure> {
     let mut found = Vec::new();
     let mut folders = vec![folder.to_owned()];
@@ -43,7 +43,7 @@ pub(crate) fn walk(folder: &Path) -> Result<Vec<TreeFile>, Failure> {
     Ok(found)
 }
 
-/// Writes the file that `below` names below `folder`, making the directories between.
+/// Writes a file at the given relative path under `folder`, creating parent directories as needed.
 pub(crate) fn write(folder: &Path, below: &[u8], bytes: &[u8]) -> Result<(), Failure> {
     let relative = inside(below)?;
     let path = folder.join(relative);
@@ -54,17 +54,17 @@ pub(crate) fn write(folder: &Path, below: &[u8], bytes: &[u8]) -> Result<(), Fai
     crate::value::write_file(&path, bytes)
 }
 
-/// The relative path a key names, if it stays below the directory.
+/// Converts a key to a relative path. Fails if the path would escape the directory.
 fn inside(below: &[u8]) -> Result<&Path, Failure> {
     let refused = |why: &str| {
         Err(Failure::new(
             crate::exit::Exit::Refused,
             "KEY_NOT_A_PATH",
-            format!("{} names no file below the directory: {why}", crate::key::show(below)),
+            format!("key {} is not a valid path inside the directory: {why}", crate::key::show(below)),
         ))
     };
     if below.contains(&0) {
-        return refused("it contains a NUL");
+        return refused("it contains a NUL byte");
     }
     for segment in below.split(|byte| *byte == b'/') {
         match segment {
@@ -78,7 +78,8 @@ fn inside(below: &[u8]) -> Result<&Path, Failure> {
     Ok(path)
 }
 
-/// Makes the directories one by one: a symbolic link among them would lead out of the tree.
+/// Creates the parent directories one by one, rejecting symbolic links because they could escape
+/// the tree.
 fn make_folders(folder: &Path, relative: &Path) -> Result<(), Failure> {
     let mut path = folder.to_owned();
     fs::create_dir_all(&path).map_err(|error| Failure::file(&path, &error))?;

@@ -19,7 +19,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use std::time::Duration;
 
-/// What became of a rule, as scripts read it.
+/// The result of one rule in JSON output.
 #[derive(Debug, JsonSchema, Serialize)]
 struct Finding {
     rule: String,
@@ -33,15 +33,16 @@ pub(crate) struct Report {
     rules: Vec<Finding>,
 }
 
-/// All that the rules are judged by; what no rule needs is not asked for.
+/// The cluster state that the rules are evaluated against. Only the parts that the rules need are
+/// fetched.
 struct Facts {
     view: ClusterView,
     safety: Vec<NodeSafety>,
     margins: Vec<Margin>,
 }
 
-/// Replicas that the worst partition of a keyspace has beyond what R and W need; below 0: some
-/// requests fail.
+/// The number of live replicas beyond R and W in a keyspace's worst partition. If it is negative,
+/// some requests fail.
 struct Margin {
     keyspace: String,
     partition: usize,
@@ -67,7 +68,7 @@ pub(crate) async fn run(
         }
         return match (facts, findings) {
             (Some(facts), Some(findings)) => print(settings, &facts.view, findings),
-            _ => Err(Failure::new(Exit::TimedOut, "WAIT_TIMED_OUT", "no node answers in time")
+            _ => Err(Failure::new(Exit::TimedOut, "WAIT_TIMED_OUT", "no node responded before the timeout")
                 .why(poller.unanswered())),
         };
     }
@@ -87,8 +88,8 @@ async fn gather(connection: &Connection, rules: &[Rule]) -> Result<Facts, Failur
     Ok(Facts { view, safety, margins })
 }
 
-/// An older kvd does not say them, and how many copies are live only of keyspace "default"; of others
-/// every member has to be asked.
+/// Returns the margin of each keyspace. Older kvd versions do not report margins, and report live
+/// replica counts only for keyspace "default", so other keyspaces require querying every member.
 async fn margins(connection: &Connection, view: &ClusterView) -> Result<Vec<Margin>, Failure> {
     let mut margins = Vec::new();
     for seen in &view.keyspaces {
@@ -133,7 +134,7 @@ fn judge(facts: &Facts, rule: &Rule) -> Result<(bool, String), Failure> {
     if let Rule::SafeToStop(node) = rule {
         nodes::find(view, node)?;
     }
-    // All but these two say what is so with the nodes that are up.
+    // All other rules depend on an accurate list of the nodes that are up.
     if !matches!(rule, Rule::RingAgreed | Rule::NoOps)
         && let Some(doubt) = fresh_view::doubt(view)
     {
@@ -147,20 +148,20 @@ fn judge(facts: &Facts, rule: &Rule) -> Result<(bool, String), Failure> {
         }
         Rule::Margin(wanted) => margin_of(&facts.margins, *wanted),
         Rule::Lag(limit) => {
-            of_nodes(view, |node| lags(view, node, *limit), "no node lags that much")
+            of_nodes(view, |node| lags(view, node, *limit), "every node's lag is within the limit")
         }
         Rule::Checked(limit) => of_nodes(
             view,
             |node| unchecked(view, node, *limit),
-            "every node was checked in that time",
+            "every node was verified in sync within the limit",
         ),
         Rule::NoOps => match view.ops.as_slice() {
-            // What the others know and the viewpoint does not is under way too.
+            // Other nodes may know of an operation that the connected node has not seen yet.
             [] if agreed(view) < up(view) => (false, "nodes disagree about the ring".to_owned()),
-            [] => (true, "no operation is under way".to_owned()),
+            [] => (true, "no operation is in progress".to_owned()),
             ops => {
                 let ids: Vec<&str> = ops.iter().map(|op| op.id.as_str()).collect();
-                (false, format!("under way: {}", ids.join(", ")))
+                (false, format!("in progress: {}", ids.join(", ")))
             }
         },
         Rule::SafeToStop(node) => safe_to_stop(facts, node)?,
@@ -171,7 +172,7 @@ fn up(view: &ClusterView) -> usize {
     view.nodes.iter().filter(|node| node.state() == NodeState::Up).count()
 }
 
-/// Of those, how many name the ring that the viewpoint does.
+/// Returns the number of live nodes that report the same ring as the connected node.
 fn agreed(view: &ClusterView) -> usize {
     view.layout_agreed as usize
 }
@@ -187,13 +188,13 @@ fn healthy(view: &ClusterView) -> (bool, String) {
 
 fn margin_of(margins: &[Margin], wanted: u32) -> (bool, String) {
     let Some(worst) = margins.iter().min_by_key(|margin| margin.spare) else {
-        return (false, "it is not known how many copies are live".to_owned());
+        return (false, "the number of live replicas is unknown".to_owned());
     };
     let Margin { keyspace, partition, spare } = worst;
     let reason = match *spare {
         below if below < 0 => {
             format!(
-                "{keyspace} #{partition} is {} short of what R and W need",
+                "{keyspace} #{partition} has {} too few live replicas for R and W",
                 below.unsigned_abs()
             )
         }
@@ -202,7 +203,7 @@ fn margin_of(margins: &[Margin], wanted: u32) -> (bool, String) {
     (*spare >= i64::from(wanted), reason)
 }
 
-/// So if it is of every node: the others are named, each with what it lacks.
+/// Evaluates a per-node rule. If it fails, the reason lists each failing node and its problem.
 fn of_nodes(
     view: &ClusterView,
     lacking: impl Fn(&NodeView) -> Option<String>,
@@ -219,27 +220,28 @@ fn of_nodes(
     }
 }
 
-/// What is not known is no pass: a node that nobody told about may lack anything.
+/// Describes a node's lag if it reaches `limit`. Unknown lag also fails, because the node may be
+/// missing any write.
 fn lags(view: &ClusterView, node: &NodeView, limit: Duration) -> Option<String> {
     let known = node.lag.as_ref().is_some_and(lag::is_known);
     let since_ms = node.lag.as_ref().map_or(0, |lag| lag.since_ms);
     match lag::millis(since_ms, known, view.observed_at_ms).map(Duration::from_millis) {
-        Some(age) if age >= limit => Some(format!("lags {}", duration::format(age))),
+        Some(age) if age >= limit => Some(format!("lags by {}", duration::format(age))),
         Some(_) if known => None,
-        _ => Some("may lack writes".to_owned()),
+        _ => Some("may be missing writes".to_owned()),
     }
 }
 
 fn unchecked(view: &ClusterView, node: &NodeView, limit: Duration) -> Option<String> {
-    // There is nobody to be compared with.
+    // A single node has no peers to compare with.
     if view.nodes.len() == 1 {
         return None;
     }
     match node.lag.as_ref().map_or(0, |lag| lag.checked_at_ms) {
-        0 => Some("was never found equal to all its peers".to_owned()),
+        0 => Some("has never been verified in sync with all its peers".to_owned()),
         at => {
             let age = Duration::from_millis(view.observed_at_ms.saturating_sub(at));
-            (age >= limit).then(|| format!("was found equal {} ago", duration::format(age)))
+            (age >= limit).then(|| format!("was last verified in sync {} ago", duration::format(age)))
         }
     }
 }
@@ -247,11 +249,11 @@ fn unchecked(view: &ClusterView, node: &NodeView, limit: Duration) -> Option<Str
 fn safe_to_stop(facts: &Facts, name: &str) -> Result<(bool, String), Failure> {
     nodes::find(&facts.view, name)?;
     let Some(safety) = facts.safety.iter().find(|safety| safety.node == name) else {
-        return Ok((false, format!("nothing is known of {name}")));
+        return Ok((false, format!("no safety information is available for {name}")));
     };
     Ok(match safety {
         NodeSafety { down: true, .. } => (true, format!("{name} is already down")),
-        NodeSafety { safe: true, .. } => (true, "every partition has its R and W".to_owned()),
+        NodeSafety { safe: true, .. } => (true, "every partition would still meet R and W".to_owned()),
         NodeSafety { partitions, keyspaces, .. } => {
             let count = counted(u64::from(*partitions), "partition");
             let reason = format!("{count} would be below R or W in {}", keyspaces.join(", "));
@@ -274,7 +276,7 @@ fn print(settings: &Settings, view: &ClusterView, rules: Vec<Finding>) -> Result
         heading: String::new(),
         table,
     };
-    // The exit code is the answer, whether or not the rest can be written.
+    // The exit code reports the result even if the output cannot be written.
     if let Err(unwritten) = answer.print(settings) {
         unwritten.report(settings.shape());
     }
@@ -318,7 +320,7 @@ mod tests {
         facts.view.layout_agreed = 0;
         assert!(!found(&facts, "ring-agreed").0);
         facts.view.ops = vec![OpSummary { id: "op-1".into(), ..Default::default() }];
-        assert_eq!(found(&facts, "no-ops"), (false, "under way: op-1".into()));
+        assert_eq!(found(&facts, "no-ops"), (false, "in progress: op-1".into()));
     }
 
     #[test]
@@ -330,12 +332,12 @@ mod tests {
         assert!(found(&lag(0, false), "lag<10s").0);
         assert!(found(&lag(95_000, false), "lag<10s").0);
         assert!(!found(&lag(90_000, false), "lag<10s").0);
-        assert!(!found(&lag(95_000, true), "lag<10s").0, "it may be more");
+        assert!(!found(&lag(95_000, true), "lag<10s").0, "the actual lag may be higher");
         assert!(!found(&lag(0, true), "lag<10s").0);
         assert!(!found(&facts(NodeView::default()), "lag<10s").0);
         assert!(found(&lag(0, false), "checked<61s").0);
         let (ok, reason) = found(&lag(0, false), "checked<1m");
-        assert!(!ok && reason.contains("n1 was found equal 1m00s ago"), "{reason}");
+        assert!(!ok && reason.contains("n1 was last verified in sync 1m00s ago"), "{reason}");
     }
 
     #[test]
@@ -343,14 +345,14 @@ mod tests {
         let keyspace =
             |name: &str, w| Keyspace { name: name.into(), n: 3, r: 2, w, ..Default::default() };
         let mut facts = facts(NodeView::default());
-        assert!(!found(&facts, "margin>=0").0, "nothing is known");
+        assert!(!found(&facts, "margin>=0").0, "an unknown margin must fail");
         facts.margins.extend(margin(&keyspace("default", 2), &[3, 2, 3]));
         assert_eq!(found(&facts, "margin>=0"), (true, "default #1 has a margin of 0".into()));
         assert!(!found(&facts, "margin>=1").0);
         facts.margins.extend(margin(&keyspace("billing", 3), &[2, 3, 3]));
         assert_eq!(
             found(&facts, "margin>=0"),
-            (false, "billing #0 is 1 short of what R and W need".into())
+            (false, "billing #0 has 1 too few live replicas for R and W".into())
         );
     }
 
@@ -364,7 +366,7 @@ mod tests {
             partitions,
             keyspaces: vec!["default".into()],
         };
-        assert!(!found(&facts, "safe-to-stop:n1").0, "nothing is known");
+        assert!(!found(&facts, "safe-to-stop:n1").0, "unknown safety must fail");
         facts.safety = vec![safety(false, false, 7)];
         let expected = (false, "7 partitions would be below R or W in default".to_owned());
         assert_eq!(found(&facts, "safe-to-stop:n1"), expected);

@@ -18,7 +18,7 @@ use std::process::Stdio;
 use std::time::Duration;
 use tokio::process::Command;
 
-/// Asked once: whoever answers has it from all nodes.
+/// Commands that are run once, because any node reports for the whole cluster.
 const OF_THE_CLUSTER: [&str; 16] = [
     "version",
     "nodes list",
@@ -38,32 +38,32 @@ const OF_THE_CLUSTER: [&str; 16] = [
     "check",
 ];
 
-/// Asked of each node: they may disagree.
+/// Commands that are run against each node, because nodes may disagree.
 const OF_A_NODE: [&str; 2] = ["status", "events"];
 
-/// One question may take so long.
+/// Timeout for each command or metrics request.
 const QUESTION_MAX: Duration = Duration::from_secs(30);
 
-/// What was found, as scripts read it.
+/// The diagnostics bundle in JSON output.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct Bundle {
     answers: Vec<Told>,
     metrics: Vec<Metrics>,
 }
 
-/// What a command of kvctl said.
+/// The output of one kvctl command.
 #[derive(Debug, JsonSchema, Serialize)]
 struct Told {
     command: &'static str,
-    /// The node that was asked, if it mattered.
+    /// The node that the command was run against, for per-node commands.
     node: Option<String>,
-    /// `None`: it did not end in time.
+    /// The exit code, or null if the command did not finish in time.
     exit: Option<i32>,
     answer: Value,
     error: String,
 }
 
-/// A node's metrics, as Prometheus reads them.
+/// A node's metrics in Prometheus text format.
 #[derive(Debug, JsonSchema, Serialize)]
 struct Metrics {
     node: String,
@@ -93,7 +93,8 @@ pub(crate) async fn bundle(settings: &Settings, connection: &Connection) -> Resu
     Ok(Exit::Ok)
 }
 
-/// Runs a command as a user would: one that fails says why, and the rest goes on.
+/// Runs a kvctl command as a subprocess and captures its output. A failure is recorded and does not
+/// stop the bundle.
 async fn ask(settings: &Settings, command: &'static str, node: Option<(&String, &String)>) -> Told {
     let mut told = Told {
         command,
@@ -106,7 +107,8 @@ async fn ask(settings: &Settings, command: &'static str, node: Option<(&String, 
     let mut args: Vec<OsString> = command.split(' ').map(OsString::from).collect();
     args.extend(["-o", "json", "--no-input", "--endpoint"].map(OsString::from));
     args.push(endpoints.into());
-    // Settings are what came of it, and not its name. One from the environment is passed on by itself.
+    // `Settings` has the profile's values but not its name, so parse the arguments again. A profile
+    // set in the environment is inherited.
     if let Some(profile) = Cli::try_parse().ok().and_then(|typed| typed.global.profile) {
         args.extend(["--profile".into(), profile.into()]);
     }
@@ -132,7 +134,7 @@ async fn ask(settings: &Settings, command: &'static str, node: Option<(&String, 
             told.error = String::from_utf8_lossy(&output.stderr).into_owned();
         }
         Ok(Err(error)) => told.error = error.to_string(),
-        Err(_) => told.error = format!("no answer within {} s", QUESTION_MAX.as_secs()),
+        Err(_) => told.error = format!("timed out after {} s", QUESTION_MAX.as_secs()),
     }
     told
 }
@@ -144,7 +146,7 @@ async fn metrics_of(settings: &Settings, address: &str) -> Result<String, String
         node.ask(Method::GET, "/metrics", &[], Bytes::new()).await
     };
     let answer = tokio::time::timeout(QUESTION_MAX, ask).await;
-    let answer = answer.map_err(|_| "no answer in time".to_owned())??;
+    let answer = answer.map_err(|_| "request timed out".to_owned())??;
     let text = String::from_utf8_lossy(&answer.body).into_owned();
     if answer.status.is_success() { Ok(text) } else { Err(format!("{}: {text}", answer.status)) }
 }

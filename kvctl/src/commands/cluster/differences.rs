@@ -4,7 +4,7 @@ use super::nodes::{MEMBER, membership_name, state_name};
 use crate::keyspace::mode_name;
 use proto::v1::{ClusterView, Keyspace, Level, NodeState, NodeView, OpSummary, Verdict};
 
-/// A line for each difference.
+/// Returns one line for each difference between two views.
 pub(crate) fn between(before: &ClusterView, now: &ClusterView, ascii: bool) -> Vec<String> {
     let arrow = if ascii { "->" } else { "→" };
     let mut lines = Vec::new();
@@ -19,7 +19,7 @@ pub(crate) fn between(before: &ClusterView, now: &ClusterView, ascii: bool) -> V
             let why = if is.why.is_empty() { String::new() } else { format!(": {}", is.why) };
             Some(format!("{} {} {arrow} {}{why}", is.name, node(was), node(is)))
         }
-        (None, Some(is)) => Some(format!("{} is new: {}", is.name, node(is))),
+        (None, Some(is)) => Some(format!("{} was added: {}", is.name, node(is))),
         (Some(was), None) => Some(format!("{} has left", was.name)),
         (None, None) => None,
     }));
@@ -32,8 +32,8 @@ pub(crate) fn between(before: &ClusterView, now: &ClusterView, ascii: bool) -> V
         (Some(was), Some(is)) => {
             Some(format!("keyspace {} {} {arrow} {}", is.name, policy(was), policy(is)))
         }
-        (None, Some(is)) => Some(format!("keyspace {} is new: {}", is.name, policy(is))),
-        (Some(was), None) => Some(format!("keyspace {} is gone", was.name)),
+        (None, Some(is)) => Some(format!("keyspace {} was created: {}", is.name, policy(is))),
+        (Some(was), None) => Some(format!("keyspace {} was deleted", was.name)),
         (None, None) => None,
     }));
     lines.extend(pairs(&before.ops, &now.ops, |op| &op.id).into_iter().filter_map(
@@ -41,7 +41,7 @@ pub(crate) fn between(before: &ClusterView, now: &ClusterView, ascii: bool) -> V
             (Some(was), Some(is)) if op(was) == op(is) => None,
             (Some(_), Some(is)) => Some(format!("{} {}", is.id, op(is))),
             (None, Some(is)) => Some(format!("{} {}: {}", is.id, op(is), is.line)),
-            (Some(was), None) => Some(format!("{} is over", was.id)),
+            (Some(was), None) => Some(format!("{} has ended", was.id)),
             (None, None) => None,
         },
     ));
@@ -53,7 +53,7 @@ pub(crate) fn between(before: &ClusterView, now: &ClusterView, ascii: bool) -> V
     lines
 }
 
-/// `DEGRADED  n2 down 12s: reads ok, writes ok`.
+/// Formats a health summary, such as `DEGRADED  n2 down 12s: reads ok, writes ok`.
 pub(crate) fn verdict(verdict: &Verdict) -> String {
     let level = match verdict.level() {
         Level::Ok => "OK",
@@ -65,7 +65,7 @@ pub(crate) fn verdict(verdict: &Verdict) -> String {
     format!("{level}  {}{impact}{}", verdict.headline, verdict.impact)
 }
 
-/// What was and what is under each name, in the order of what is.
+/// Pairs old and new items by name, in the order of the new items, followed by the removed items.
 fn pairs<'a, T>(
     before: &'a [T],
     now: &'a [T],
@@ -81,7 +81,7 @@ fn node(node: &NodeView) -> String {
     let stats = node.stats.as_ref().filter(|_| node.state() == NodeState::Up);
     let membership = membership_name(node.membership());
     let more = [
-        (stats.is_some_and(|stats| stats.lost_data), "no vote"),
+        (stats.is_some_and(|stats| stats.lost_data), "resyncing"),
         (membership != MEMBER, membership),
         (node.draining, "draining"),
         (stats.is_some_and(|stats| stats.disk_full), "disk full"),
@@ -98,8 +98,8 @@ fn policy(keyspace: &Keyspace) -> String {
 fn op(op: &OpSummary) -> String {
     match &op.stuck {
         _ if op.paused => "is paused".to_owned(),
-        Some(stuck) => format!("is stuck at {}: {}", stuck.node, stuck.why),
-        None => "is under way".to_owned(),
+        Some(stuck) => format!("is stalled at {}: {}", stuck.node, stuck.why),
+        None => "is in progress".to_owned(),
     }
 }
 
@@ -128,7 +128,7 @@ mod tests {
         let expected = [
             "ring 0 -> 2",
             "n2 up -> down: connection refused",
-            "n4 is new: up, joining",
+            "n4 was added: up, joining",
             "n3 has left",
         ];
         assert_eq!(between(&before, &now, true), expected);
@@ -174,12 +174,12 @@ mod tests {
         let expected = [
             "n1 up -> up, disk full",
             "keyspace logs N=3 R=2 W=2 sloppy -> N=3 R=2 W=3 sloppy",
-            "op-1 is under way: + n4",
+            "op-1 is in progress: + n4",
         ];
         assert_eq!(between(&before, &now, true), expected);
         let paused = ClusterView { ops: vec![op(true)], ..now.clone() };
         assert_eq!(between(&now, &paused, true), ["op-1 is paused"]);
         let over = ClusterView { ops: Vec::new(), ..now.clone() };
-        assert_eq!(between(&now, &over, true), ["op-1 is over"]);
+        assert_eq!(between(&now, &over, true), ["op-1 has ended"]);
     }
 }

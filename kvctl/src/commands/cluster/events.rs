@@ -18,16 +18,17 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// How often is asked for more.
+/// Polling interval for `--follow`.
 const EVERY: Duration = Duration::from_secs(1);
 
-/// Nodes notice the same thing so far apart at most; their clocks may be as far.
+/// Maximum time difference, including clock skew, at which the same event from different nodes is
+/// merged.
 const TOGETHER_MS: u64 = 10_000;
 
-/// Something that happened, and who saw it.
+/// An event and the nodes that observed it.
 #[derive(Clone, Debug, PartialEq, Eq, JsonSchema, Serialize)]
 pub(crate) struct Seen {
-    /// When the first did, by its clock.
+    /// The time of the first observation, by the observing node's clock.
     at: String,
     #[serde(skip)]
     at_ms: u64,
@@ -52,10 +53,10 @@ pub(crate) async fn run(
         if unasked.is_empty() {
             return Ok(Exit::Ok);
         }
-        return Err(Failure::new(Exit::Partial, "INCOMPLETE", "some nodes could not be asked")
+        return Err(Failure::new(Exit::Partial, "INCOMPLETE", "some nodes could not be queried")
             .why(unasked.join("; ")));
     }
-    unasked.iter().for_each(|why| note(settings, &format!("not heard: {why}")));
+    unasked.iter().for_each(|why| note(settings, &format!("no response: {why}")));
     print_lines(settings, &seen)?;
     let mut poller = Poller::new(None);
     loop {
@@ -69,7 +70,7 @@ pub(crate) async fn run(
 
 async fn ask(connection: &Connection, node: &str, since_ms: u64) -> Result<EventsReply, Failure> {
     connection
-        .call("asking for events", Kind::Read, |_| EventsRequest {
+        .call("fetching events", Kind::Read, |_| EventsRequest {
             node: node.to_owned(),
             since_ms,
         })
@@ -83,16 +84,17 @@ fn unasked(reply: &EventsReply) -> Vec<String> {
     silent
 }
 
-/// The last event of each node that was told.
+/// The position of the last event printed for each node.
 #[derive(Debug, Default)]
 struct Last {
     of: BTreeMap<String, (u64, u64)>,
-    /// Older ones were not asked for.
+    /// The start of the requested time range.
     from_ms: u64,
 }
 
 impl Last {
-    /// What was not told yet, with who saw it. A node that was started anew numbers them from 1 again.
+    /// Returns the events not yet printed, each with its node. Compares timestamps first, because a
+    /// restarted node numbers its events from 1 again.
     fn news(&mut self, reply: EventsReply) -> Vec<(String, Event)> {
         let mut news = Vec::new();
         for node in reply.nodes {
@@ -107,15 +109,15 @@ impl Last {
         news
     }
 
-    /// From when on there may be more that was not told.
+    /// Returns the earliest time from which unprinted events may exist.
     fn since_ms(&self) -> u64 {
         let told = self.of.values().map(|(at_ms, _)| *at_ms);
-        // Of a node that has told nothing yet all is new.
+        // Every event is new for a node that has not reported any yet.
         told.filter(|at_ms| *at_ms > 0).min().unwrap_or(self.from_ms)
     }
 }
 
-/// Events in the order of their time; what several nodes saw at about the same time is one.
+/// Sorts events by time and merges those that several nodes observed at about the same time.
 fn together(mut events: Vec<(String, Event)>) -> Vec<Seen> {
     proto::sort::by_key(&mut events, |(_, event)| event.at_ms);
     let mut all: Vec<Seen> = Vec::new();
@@ -160,7 +162,7 @@ fn print(settings: &Settings, seen: Vec<Seen>) -> Result<(), Failure> {
     answer.print(settings)
 }
 
-/// As they come: the width of what follows is not known.
+/// Prints events as unaligned lines, because the width of future events is unknown.
 fn print_lines(settings: &Settings, seen: &[Seen]) -> Result<(), Failure> {
     let line = |event: &Seen| match settings.format {
         Format::Json | Format::Jsonl => one_line(event),
@@ -216,7 +218,7 @@ mod tests {
         let expected =
             [("n3 down", "n2 n10"), ("n3 up", "n2"), ("n3 down", "n2"), ("n3 down", "n10")];
         assert_eq!(told, expected.map(|(text, nodes)| (text, nodes.to_owned())));
-        assert_eq!(all[0].at, "1970-01-01T00:00:01.000Z", "when the first saw it");
+        assert_eq!(all[0].at, "1970-01-01T00:00:01.000Z", "the time must be that of the first observation");
     }
 
     #[test]

@@ -14,18 +14,19 @@ use proto::v1::{LayoutView, Member};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-/// A layout: who the members are, and which of them hold what.
+/// A cluster layout: the members and their partition assignments.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct Layout {
     layout: String,
     parents: Vec<String>,
-    /// There are 2^this partitions: a key's is the number that the first bits of its MD5 make.
+    /// Base-2 logarithm of the partition count. A key's partition is this many leading bits of its
+    /// MD5 hash.
     partition_bits: u32,
-    /// Zones that the copies of a partition must touch.
+    /// Number of zones that the replicas of a partition must span.
     spread: u32,
     nodes: Vec<Node>,
     keyspaces: Vec<KeyspaceJson>,
-    /// Keyspaces of the same N share a table.
+    /// The assignment tables. Keyspaces with the same N share a table.
     tables: Vec<Table>,
 }
 
@@ -38,11 +39,11 @@ struct Node {
     weight: u32,
 }
 
-/// Who holds the partitions of keyspaces with this N.
+/// The partition assignments for all keyspaces with this N.
 #[derive(Debug, JsonSchema, Serialize)]
 struct Table {
     n: u32,
-    /// Of each partition, in ring order, the replicas in order of preference.
+    /// The replicas of each partition in order of preference. Partitions are in ring order.
     partitions: Vec<Vec<String>>,
 }
 
@@ -55,7 +56,7 @@ pub(crate) async fn run(settings: &Settings, connection: &Connection) -> Result<
         return output::write(drawn.as_bytes()).map(|()| Exit::Ok);
     }
     let mut envelope = Envelope::of_view("kvctl.ring.export/v1", &view, exported(&layout)?);
-    // The ring may have changed between the two questions.
+    // The ring may have changed between the two requests.
     envelope.ring = layout.layout.as_ref().map(|layout| layout.depth.to_string());
     print_json(settings, &envelope)?;
     Ok(Exit::Ok)

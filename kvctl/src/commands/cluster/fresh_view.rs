@@ -8,17 +8,17 @@ use crate::error::Failure;
 use proto::v1::{ClusterView, NodeState, NodeView};
 use std::time::{Duration, Instant};
 
-/// Nodes tell each other every second how they are.
+/// Time to wait for fresh status from every node. Nodes exchange their status every second.
 const HEARD_WITHIN: Duration = Duration::from_millis(2500);
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
-/// The cluster, every node asked. Who did not answer is `silent`.
+/// Fetches a view after probing every node. Unresponsive nodes have `silent` set.
 pub(crate) async fn view(connection: &Connection) -> Result<ClusterView, Failure> {
     let mut view = connection.view_now().await?;
     if view.asked {
         return Ok(view);
     }
-    // An older kvd asks nobody. But what it hears from here on is of now.
+    // Older kvd versions do not probe their peers, so wait for status newer than this request.
     let (since_ms, until) = (view.observed_at_ms, Instant::now() + HEARD_WITHIN);
     while view.nodes.iter().any(|node| is_late(&view, node, since_ms)) && Instant::now() < until {
         tokio::time::sleep(LOOK_EVERY).await;
@@ -26,19 +26,19 @@ pub(crate) async fn view(connection: &Connection) -> Result<ClusterView, Failure
     }
     let late: Vec<bool> = view.nodes.iter().map(|node| is_late(&view, node, since_ms)).collect();
     for (node, _) in view.nodes.iter_mut().zip(late).filter(|(_, late)| *late) {
-        node.silent = "it was never heard from".to_owned();
+        node.silent = "no recent status received".to_owned();
     }
     Ok(view)
 }
 
-/// Whether a node that counts as up was last heard before `since_ms`. The viewpoint is there: it
-/// has answered.
+/// Returns whether a node that is considered up has not reported since `since_ms`. The connected
+/// node is never late, because it has just responded.
 fn is_late(view: &ClusterView, node: &NodeView, since_ms: u64) -> bool {
     node.state() == NodeState::Up && node.name != view.viewpoint && node.stats_at_ms <= since_ms
 }
 
-/// Which nodes count as up and are not there for long, or not any more: whoever judges by who is up
-/// would be wrong.
+/// Describes the nodes that are considered up but are unresponsive or stopping. Decisions based on
+/// which nodes are up would be wrong for these nodes.
 pub(crate) fn doubt(view: &ClusterView) -> Option<String> {
     let up = view.nodes.iter().filter(|node| node.state() == NodeState::Up);
     let said = up.filter_map(|node| Some(format!("{} {}", node.name, goes(node)?)));
@@ -46,14 +46,14 @@ pub(crate) fn doubt(view: &ClusterView) -> Option<String> {
     (!said.is_empty()).then(|| said.join(", "))
 }
 
-/// `does not answer: connection refused`, `is stopping`, if it is so.
+/// Returns `is not responding: <reason>` or `is stopping`, if either applies to the node.
 pub(crate) fn goes(node: &NodeView) -> Option<String> {
     match node.silent.as_str() {
         "" => {
             let is_stopping = node.stats.as_ref().is_some_and(|stats| stats.stopping);
             is_stopping.then(|| "is stopping".to_owned())
         }
-        why => Some(format!("does not answer: {why}")),
+        why => Some(format!("is not responding: {why}")),
     }
 }
 
@@ -93,7 +93,7 @@ mod tests {
         assert_eq!(doubt(&view(node(NodeState::Up, ""))), None);
         assert_eq!(doubt(&view(node(NodeState::Down, "connection refused"))), None);
         let silent = doubt(&view(node(NodeState::Up, "connection refused")));
-        assert_eq!(silent.unwrap(), "n2 does not answer: connection refused");
+        assert_eq!(silent.unwrap(), "n2 is not responding: connection refused");
         let stats = Some(NodeStats { stopping: true, ..Default::default() });
         let stopping = NodeView { stats, ..node(NodeState::Up, "") };
         assert_eq!(doubt(&view(stopping)).unwrap(), "n2 is stopping");

@@ -15,21 +15,21 @@ use proto::v1::{ClusterView, Op, OpsAction};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-/// One ring that there was, or is. What is not remembered of it is null.
+/// A past or current ring version. Details that are no longer retained are null.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct Past {
     ring: String,
     layout: String,
-    /// Whether it is the ring that the node asked goes by now.
+    /// Whether this is the ring that the connected node currently uses.
     current: bool,
-    /// When it was made.
+    /// The time at which the ring was created.
     at: Option<String>,
-    /// The operation that made it, and whether that is done.
+    /// The ID of the operation that created the ring.
     op: Option<String>,
     op_id: Option<String>,
     state: Option<&'static str>,
     by: Option<String>,
-    /// What it changed, in words.
+    /// Descriptions of the operation's changes.
     lines: Vec<String>,
 }
 
@@ -37,7 +37,7 @@ pub(crate) async fn run(settings: &Settings, connection: &Connection) -> Result<
     let ops = op_calls::ask(connection, OpsAction::List, "", None).await?.ops;
     let view = connection.view().await?;
     let rings = rings(&view, &ops);
-    let mut table = Table::new(&["RING", "LAYOUT", "SINCE", "OP", "STATE", "BY", "WHAT"])
+    let mut table = Table::new(&["RING", "LAYOUT", "SINCE", "OP", "STATE", "BY", "CHANGES"])
         .sparing(&["LAYOUT", "BY", "STATE", "OP"]);
     for it in &rings {
         let or_dash = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".to_owned());
@@ -61,7 +61,8 @@ pub(crate) async fn run(settings: &Settings, connection: &Connection) -> Result<
     Ok(Exit::Ok)
 }
 
-/// Newest first. The ring there is now is among them, also if no operation made it.
+/// Returns the ring versions, newest first. The current ring is included even if no operation
+/// created it.
 fn rings(view: &ClusterView, ops: &[Op]) -> Vec<Past> {
     let head = view.layout.clone().unwrap_or_default();
     let made = ops.iter().filter_map(|op| {

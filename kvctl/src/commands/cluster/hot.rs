@@ -15,21 +15,22 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::BTreeSet;
 
-/// What one node is asked for, as scripts read it.
+/// A frequently requested key or key group on one node, in JSON output.
 #[derive(Debug, PartialEq, JsonSchema, Serialize)]
 pub(crate) struct Hottest {
     node: String,
     keyspace: String,
-    /// What the keys of the group begin with; null: it is a single key.
+    /// The key group's prefix, or null for a single key.
     group: Option<String>,
-    /// Null: it is a group.
+    /// The key, or null for a key group.
     key: Option<String>,
-    /// The bytes of either.
+    /// The key or group prefix in base64.
     name_b64: String,
-    /// Of all requests of the node.
+    /// The fraction of the node's requests that are for this key or group.
     share_ratio: f64,
     requests_per_second: f64,
-    /// It takes so much of the node that this has little left for others.
+    /// Whether this key or group takes so much of the node's capacity that little is left for
+    /// others.
     limits: bool,
 }
 
@@ -56,7 +57,7 @@ pub(crate) async fn run(
     let silent: Vec<String> = view.nodes.iter().filter_map(not_heard).collect();
     match silent.is_empty() {
         true => Ok(Exit::Ok),
-        false => Err(Failure::new(Exit::Partial, "INCOMPLETE", "some nodes did not tell")
+        false => Err(Failure::new(Exit::Partial, "INCOMPLETE", "some nodes did not report hot keys")
             .why(silent.join("; "))
             .advice("kvctl status")),
     }
@@ -65,7 +66,7 @@ pub(crate) async fn run(
 fn hottest(node: &NodeView) -> Vec<Hottest> {
     let hot = match &node.stats {
         Some(stats) if node.silent.is_empty() => stats.hot.clone().unwrap_or_default(),
-        _ => return Vec::new(), // what it last said is of another time
+        _ => return Vec::new(), // the node's last report is stale
     };
     let of = |(at, group): (usize, &HotGroup)| {
         let name = key::show(&group.name);
@@ -85,18 +86,18 @@ fn hottest(node: &NodeView) -> Vec<Hottest> {
     hot.groups.iter().enumerate().map(of).collect()
 }
 
-/// To what is counted, about.
+/// Rounds a ratio to two decimals, which is about the precision of the sampling.
 fn rounded(ratio: f64) -> f64 {
     (ratio * 100.0).round() / 100.0
 }
 
-/// Why what a node is asked for is not known.
+/// Returns the reason why a node's hot keys are unknown, if they are.
 fn not_heard(node: &NodeView) -> Option<String> {
     let why = match (&node.stats, node.state()) {
         _ if !node.silent.is_empty() => node.silent.as_str(),
         (_, state) if state != NodeState::Up => "is not up",
-        (Some(NodeStats { hot: None, .. }), _) => "runs an earlier release, which does not count",
-        (None, _) => "was not heard",
+        (Some(NodeStats { hot: None, .. }), _) => "runs an earlier release that does not track hot keys",
+        (None, _) => "has not reported any statistics",
         _ => return None,
     };
     Some(format!("{}: {why}", node.name))
@@ -118,7 +119,7 @@ fn table(hottest: &[Hottest]) -> Table {
     table
 }
 
-/// Each once, though several nodes tell of it.
+/// Returns each key or group name once, even if several nodes report it.
 fn names(hottest: &[Hottest]) -> Vec<String> {
     let names: BTreeSet<String> = hottest.iter().map(|hot| hot.name().to_owned()).collect();
     names.into_iter().collect()

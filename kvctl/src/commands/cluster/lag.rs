@@ -5,21 +5,23 @@ use proto::duration;
 use proto::v1::Lag;
 use std::time::Duration;
 
-/// Lag from which a cell is marked, and is alarming.
+/// Lag at which a cell is shown as a warning.
 const MARKED_MS: u64 = 10_000;
 const ALARMING_MS: u64 = 60_000;
 
-/// Whether what is kept for a node is all that it lacks.
+/// Returns whether the lag is exact, meaning that the known hints cover every write the node is
+/// missing.
 pub(crate) fn is_known(lag: &Lag) -> bool {
     lag.unheard.is_empty() && !lag.more
 }
 
-/// Lag of a node in a column: `0`, `3m12s`, `3m12s or more`, `?`.
+/// Formats a node's lag as a table cell: `0`, `3m12s`, `3m12s or more` or `?`.
 pub(crate) fn node_cell(lag: Option<&Lag>, now_ms: u64) -> Cell {
     lag.map_or_else(|| "?".into(), |lag| cell(lag.since_ms, is_known(lag), now_ms))
 }
 
-/// The same of anything that lacks writes since `since_ms`, 0 for none.
+/// Formats the lag of a node or replica that is missing writes since `since_ms`, where 0 means
+/// none.
 pub(crate) fn cell(since_ms: u64, known: bool, now_ms: u64) -> Cell {
     let Some(age_ms) = millis(since_ms, known, now_ms) else { return "?".into() };
     let tone = match age_ms {
@@ -34,7 +36,7 @@ pub(crate) fn cell(since_ms: u64, known: bool, now_ms: u64) -> Cell {
     }
 }
 
-/// Milliseconds that are known to be missing, 0 if that is known; `None`: it is not known.
+/// Returns the known lag in milliseconds, or `None` if it is unknown.
 pub(crate) fn millis(since_ms: u64, known: bool, now_ms: u64) -> Option<u64> {
     match since_ms {
         0 => known.then_some(0),
@@ -42,7 +44,7 @@ pub(crate) fn millis(since_ms: u64, known: bool, now_ms: u64) -> Option<u64> {
     }
 }
 
-/// The age of a moment that may not be known.
+/// Formats the age of a timestamp, or `?` if the timestamp is 0.
 pub(crate) fn age_cell(at_ms: u64, now_ms: u64) -> Cell {
     match at_ms {
         0 => "?".into(),

@@ -71,7 +71,7 @@ pub(crate) async fn run(
     Ok(Exit::Ok)
 }
 
-/// The digits that tell one partition from the next.
+/// Abbreviates a token to the digits that distinguish adjacent partitions.
 fn short(token: &[u8]) -> String {
     let digits = hex(token);
     digits.get(..8).map_or(digits.clone(), |first| format!("{first}…"))

@@ -20,10 +20,10 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use std::time::Duration;
 
-/// A share this far from fair, relative to it, is marked.
+/// Relative deviation from the fair share at which a node is highlighted.
 const DEVIATION_MARKED: f64 = 0.10;
 
-/// A node, as scripts read it. What was never heard is null, never zero.
+/// A node in JSON output. Figures that the node has never reported are null rather than zero.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct Node {
     name: String,
@@ -33,7 +33,7 @@ pub(crate) struct Node {
     weight: u32,
     state: &'static str,
     membership: &'static str,
-    /// It takes no client requests, as it last said.
+    /// Whether the node rejects client requests, according to its last report.
     draining: bool,
     since: Option<String>,
     why: String,
@@ -41,59 +41,64 @@ pub(crate) struct Node {
     fair_ratio: f64,
     copies: u32,
     version: String,
-    /// The commit of its build. Null: unknown.
+    /// The commit that the node was built from, or null if unknown.
     commit: Option<String>,
-    /// The highest protocol level it supports, as last reported. Null: unknown.
+    /// The highest protocol level that the node supports, or null if unknown.
     protocol_level: Option<u32>,
     ring: Option<String>,
     layout: Option<String>,
     round_trip_us: Option<u64>,
-    /// Null: none is known to be missing, which is 0 only with `lag_known`.
+    /// Replication lag in milliseconds. Null if no writes are known to be missing but `lag_known`
+    /// is false.
     lag_ms: Option<u64>,
     lag_known: bool,
     checked_ms: Option<u64>,
     lag: Option<Lag>,
     hints: Option<Hints>,
-    /// It has no vote in gets until it is level with its replicas. Null: not heard.
+    /// Whether the node lost data and is excluded from read quorums until it is in sync. Null if it
+    /// has never reported.
     lost_data: Option<bool>,
     views: Views,
     stats: Option<Stats>,
     stats_at: Option<String>,
-    /// Only where it was asked for.
+    /// Whether the node can be stopped safely. Present only in commands that request it.
     #[serde(skip_serializing_if = "Option::is_none")]
     safe_to_stop: Option<SafeToStop>,
 }
 
-/// What is known to be missing on a node.
+/// The writes that a node is known to be missing.
 #[derive(Debug, JsonSchema, Serialize)]
 struct Lag {
-    /// Null with `unheard` empty: nothing is.
+    /// The time of the oldest missing write. If it is null and `unheard` is empty, no write is
+    /// missing.
     since: Option<String>,
     keys: String,
     bytes: String,
     more: bool,
     unheard: Vec<String>,
-    /// When it last matched with each that it shares copies with; null: with one, not known.
+    /// The time of the node's oldest last successful comparison with a peer replica. Null if
+    /// unknown for any peer.
     checked_at: Option<String>,
     differing: String,
 }
 
-/// What it keeps for others.
+/// The hints that a node stores for other nodes.
 #[derive(Debug, JsonSchema, Serialize)]
 struct Hints {
     count: String,
     bytes: String,
 }
 
-/// What every other member says of a node: names. Suspect is up, with a doubt.
+/// The other members' names, grouped by the liveness state that they report for a node. A suspect
+/// node is still considered up.
 #[derive(Debug, Default, PartialEq, Eq, JsonSchema, Serialize)]
 struct Views {
     up: Vec<String>,
     suspect: Vec<String>,
     down: Vec<String>,
-    /// Those that cannot say, or were not heard lately.
+    /// Members that do not know the node's state or have not reported recently.
     unknown: Vec<String>,
-    /// Of all these, those that cannot send it requests, as far as they told.
+    /// Members that report that they cannot send requests to the node.
     unlinked: Vec<String>,
 }
 
@@ -116,7 +121,7 @@ struct Stats {
     incarnation: String,
 }
 
-/// Since the node started; null if nothing was counted.
+/// Latency percentiles since the node started. Null if there were no requests.
 #[derive(Debug, JsonSchema, Serialize)]
 struct Latency {
     p50_us: Option<u64>,
@@ -169,12 +174,12 @@ pub(crate) async fn show(
     Ok(Exit::Ok)
 }
 
-/// The node of this name.
+/// Returns the node with the given name.
 pub(crate) fn find<'a>(view: &'a ClusterView, name: &str) -> Result<&'a NodeView, Failure> {
     view.nodes.iter().find(|node| node.name == name).ok_or_else(|| unknown(view, name))
 }
 
-/// The table of nodes, which `status` shows too.
+/// Builds the node table, which `status` also shows.
 pub(crate) fn table(settings: &Settings, now_ms: u64, nodes: &[NodeView]) -> Table {
     let mut table = Table::new(&[
         "NODE",
@@ -188,7 +193,7 @@ pub(crate) fn table(settings: &Settings, now_ms: u64, nodes: &[NodeView]) -> Tab
         "KEYS",
         "DISK",
         "ADDRESS",
-        "+FOR",
+        "+STATE AGE",
         "+GETS",
         "+PUTS",
         "+GET P99",
@@ -233,7 +238,7 @@ pub(crate) fn table(settings: &Settings, now_ms: u64, nodes: &[NodeView]) -> Tab
     table
 }
 
-/// A state as scripts read it.
+/// Returns the name of a node state in JSON output.
 pub(crate) fn state_name(state: NodeState) -> &'static str {
     match state {
         NodeState::Up => "up",
@@ -243,23 +248,23 @@ pub(crate) fn state_name(state: NodeState) -> &'static str {
     }
 }
 
-/// What most nodes are.
+/// The membership name of a node that is neither joining nor leaving.
 pub(crate) const MEMBER: &str = "member";
 
-/// Whether a node has come to stay, as scripts read it.
+/// Returns the name of a membership state in JSON output.
 pub(crate) fn membership_name(membership: Membership) -> &'static str {
     match membership {
-        // A kvd that does not say knows members only.
+        // A kvd version that does not report membership has only full members.
         Membership::Member | Membership::Unspecified => MEMBER,
         Membership::Joining => "joining",
         Membership::Leaving => "leaving",
     }
 }
 
-/// The state of a node with its sign, whether it may vote, and whether it comes or goes.
+/// Formats a node's state with its symbol, its read quorum eligibility and any membership change.
 pub(crate) fn node_state_cell(settings: &Settings, node: &NodeView) -> Cell {
     let mut cell = match lost_data(node) {
-        Some(true) if node.state() == NodeState::Up => Cell::toned("up, no vote", Tone::Warning),
+        Some(true) if node.state() == NodeState::Up => Cell::toned("up, resyncing", Tone::Warning),
         _ => state_cell(settings, node.state()),
     };
     if membership_name(node.membership()) != MEMBER {
@@ -274,7 +279,7 @@ pub(crate) fn node_state_cell(settings: &Settings, node: &NodeView) -> Cell {
     cell
 }
 
-/// A state with its sign.
+/// Formats a node state with its symbol.
 pub(crate) fn state_cell(settings: &Settings, state: NodeState) -> Cell {
     let name = state_name(state);
     match state {
@@ -293,12 +298,12 @@ pub(crate) fn state_cell(settings: &Settings, state: NodeState) -> Cell {
     }
 }
 
-/// How far a share is from fair, relative to it, with a sign if that is far.
+/// Formats a share's relative deviation from the fair share, with a warning symbol if it is large.
 pub(crate) fn deviation_cell(settings: &Settings, share: f64, fair: f64) -> Cell {
     let Some(deviation) = deviation(share, fair) else {
         return "-".into();
     };
-    // Rounded first: -0.2% is no deviation and must not read -0%.
+    // Round first, so that -0.2% is shown as 0% rather than -0%.
     let text = match (deviation * 100.0).round() as i64 {
         0 => "0%".to_owned(),
         rounded => format!("{rounded:+}%"),
@@ -316,8 +321,8 @@ fn deviation(share: f64, fair: f64) -> Option<f64> {
 
 pub(crate) fn unknown(view: &ClusterView, name: &str) -> Failure {
     let names: Vec<&str> = view.nodes.iter().map(|node| node.name.as_str()).collect();
-    Failure::new(Exit::NotFound, "NODE_UNKNOWN", format!("there is no node {name}")).why(format!(
-        "cluster {} has: {}",
+    Failure::new(Exit::NotFound, "NODE_UNKNOWN", format!("node {name} does not exist")).why(format!(
+        "cluster {} has these nodes: {}",
         view.name,
         names.join(", ")
     ))
@@ -331,7 +336,7 @@ fn state_of(filter: NodeStateFilter) -> NodeState {
     }
 }
 
-/// Stable, from the order by name that the cluster gives.
+/// Sorts nodes stably, so ties keep the cluster's order by name.
 fn sort(nodes: &mut [NodeView], order: NodeOrder) {
     let keys = |node: &NodeView| node.stats.as_ref().map(|stats| stats.keys);
     let disk = |node: &NodeView| node.stats.as_ref().and_then(disk_percent);
@@ -339,11 +344,11 @@ fn sort(nodes: &mut [NodeView], order: NodeOrder) {
     match order {
         NodeOrder::Name => natural::sort_by_name(nodes, |node| &node.name),
         NodeOrder::Zone => natural::sort_by_name(nodes, |node| &node.zone),
-        // Those that are not up come first: they are what one looks for.
+        // Nodes that are not up come first, because they are the ones of interest.
         NodeOrder::State => proto::sort::by_key(nodes, |node| std::cmp::Reverse(node.state)),
         NodeOrder::Share => proto::sort::by(nodes, |a, b| b.share_ratio.total_cmp(&a.share_ratio)),
         NodeOrder::Dev => proto::sort::by(nodes, |a, b| far(b).total_cmp(&far(a))),
-        // What is known to be missing, the oldest first; then what nobody knows; then nothing.
+        // Known lag comes first, oldest first, then unknown lag, then no lag.
         NodeOrder::Lag => proto::sort::by_key(nodes, |node| match node.lag.as_ref() {
             Some(lag) if lag.since_ms > 0 => (0, lag.since_ms),
             Some(lag) if lag::is_known(lag) => (2, 0),
@@ -364,7 +369,7 @@ fn details(settings: &Settings, now_ms: u64, node: &NodeView) -> Table {
     field("weight", node.weight.to_string().into());
     field("state", node_state_cell(settings, node));
     let lasting = lasting(now_ms, node.since_ms);
-    field("for", lasting.unwrap_or_else(|| "?".into()).into());
+    field("state age", lasting.unwrap_or_else(|| "?".into()).into());
     field("why", or_dash(&node.why).into());
     field("seen by", seen_by(settings, &node.seen_by).into());
     field("share", percent(node.share_ratio).into());
@@ -380,7 +385,7 @@ fn details(settings: &Settings, now_ms: u64, node: &NodeView) -> Table {
     field("version", build(node).unwrap_or_else(|| "?".into()).into());
     field("protocol", protocol_level(node).map_or("?".into(), |level| level.to_string()).into());
     let Some(stats) = &node.stats else {
-        field("stats", "? (never heard)".into());
+        field("stats", "? (never reported)".into());
         return table;
     };
     let (get, put) = (latency(stats.get_latency.as_ref()), latency(stats.put_latency.as_ref()));
@@ -388,7 +393,7 @@ fn details(settings: &Settings, now_ms: u64, node: &NodeView) -> Table {
         || "?".to_owned(),
         |used| {
             let (free, total) = (size(stats.disk_free_bytes), size(stats.disk_total_bytes));
-            let full = if stats.disk_full { ", takes no puts" } else { "" };
+            let full = if stats.disk_full { ", rejecting writes" } else { "" };
             format!("{used}%, {free} of {total} free{full}")
         },
     );
@@ -411,19 +416,19 @@ fn details(settings: &Settings, now_ms: u64, node: &NodeView) -> Table {
         ("data", size(stats.data_bytes)),
         ("disk", disk),
         ("bad records", stats.bad_records.to_string()),
-        ("heard at", some_time(node.stats_at_ms).unwrap_or_else(|| "?".into())),
+        ("reported at", some_time(node.stats_at_ms).unwrap_or_else(|| "?".into())),
     ] {
         field(name, value.into());
     }
     table
 }
 
-/// A member that was heard, and cannot send the node requests.
+/// Returns whether a member has reported that it cannot send requests to the node.
 fn has_no_link(said: &SeenBy) -> bool {
     !said.linked && !matches!(said.state(), NodeState::Unknown | NodeState::Unspecified)
 }
 
-/// `up n1 n3 · down n2 (no link)`.
+/// Formats the members' views of a node, such as `up n1 n3 · down n2 (no link)`.
 fn seen_by(settings: &Settings, said: &[SeenBy]) -> String {
     let separator = if settings.ascii { " | " } else { " · " };
     let order = [NodeState::Up, NodeState::Suspect, NodeState::Down, NodeState::Unknown];
@@ -440,7 +445,8 @@ fn seen_by(settings: &Settings, said: &[SeenBy]) -> String {
     or_dash(&groups.collect::<Vec<_>>().join(separator))
 }
 
-/// What live nodes do not agree about, in a line for each such node; empty: they agree.
+/// Returns one line for each node whose state the live nodes disagree about, or an empty string if
+/// they agree.
 pub(crate) fn disagreements(settings: &Settings, view: &ClusterView) -> String {
     let is_up = |name: &str| {
         view.nodes.iter().any(|node| node.name == name && node.state() == NodeState::Up)
@@ -453,7 +459,7 @@ pub(crate) fn disagreements(settings: &Settings, view: &ClusterView) -> String {
         let up = says(NodeState::Up) || says(NodeState::Suspect);
         let disagree = up && says(NodeState::Down);
         if disagree || (up && live.iter().any(has_no_link)) {
-            let what = if disagree { "nodes disagree about" } else { "not everybody reaches" };
+            let what = if disagree { "nodes disagree about" } else { "some nodes cannot reach" };
             let said = printable(&seen_by(settings, &live));
             lines += &format!("  views  {what} {}: {said}\n", printable(&node.name));
         }
@@ -461,22 +467,22 @@ pub(crate) fn disagreements(settings: &Settings, view: &ClusterView) -> String {
     lines
 }
 
-/// How far a node is behind; what is not known is never zero.
+/// Describes a node's lag in detail. Unknown lag is never shown as zero.
 fn lag_in_full(now_ms: u64, lag: Option<&proto::v1::Lag>) -> String {
     let Some(lag) = lag else { return "?".into() };
     let unheard = lag.unheard.join(", ");
     match lasting(now_ms, lag.since_ms) {
-        None if !unheard.is_empty() => format!("? ({unheard} not heard)"),
-        None if lag.more => "? (not every write it missed was kept)".into(),
+        None if !unheard.is_empty() => format!("? (no response from {unheard})"),
+        None if lag.more => "? (some missed writes have no hints)".into(),
         None => "0".into(),
         Some(age) => {
             let more = if lag.more || !unheard.is_empty() { " or more" } else { "" };
-            format!("{age}{more}, {} keys, {} kept for it", lag.keys, size(lag.bytes))
+            format!("{age}{more}, {} keys, {} of pending hints", lag.keys, size(lag.bytes))
         }
     }
 }
 
-/// The age of its oldest last match with one of those it shares copies with.
+/// Describes the time since a node was last verified in sync with its least recently checked peer.
 fn checked(now_ms: u64, node: &NodeView) -> String {
     let differing = node.lag.as_ref().map_or(0, |lag| lag.differing);
     let unlike = if differing > 0 { format!(", {differing} keys differ") } else { String::new() };
@@ -488,7 +494,7 @@ fn checked_at(node: &NodeView) -> u64 {
     node.lag.as_ref().map_or(0, |lag| lag.checked_at_ms)
 }
 
-/// Keys and bytes it keeps for others.
+/// Returns the number of keys and bytes in the hints that a node stores.
 fn held(stats: &NodeStats) -> (u64, u64) {
     let sum = |of: fn(&proto::v1::HintTotal) -> u64| stats.hints.iter().map(of).sum();
     (sum(|hints| hints.keys), sum(|hints| hints.bytes))
@@ -506,7 +512,7 @@ fn some_time(unix_ms: u64) -> Option<String> {
     (unix_ms > 0).then(|| rfc3339(unix_ms))
 }
 
-/// The version, followed by the commit if it is known.
+/// Returns the version, followed by the commit if it is known.
 fn build(node: &NodeView) -> Option<String> {
     match node.commit.as_str() {
         "" => some_text(&node.version),
@@ -541,7 +547,7 @@ fn millis(us: Option<u64>) -> String {
 }
 
 impl Node {
-    /// A node of the view, as of `now_ms`.
+    /// Converts a node of the cluster view, with ages relative to `now_ms`.
     pub(crate) fn of(node: &NodeView, now_ms: u64) -> Self {
         let lag = node.lag.clone().unwrap_or_default();
         let lag_known = node.lag.as_ref().is_some_and(lag::is_known);
@@ -590,7 +596,7 @@ impl Node {
 }
 
 impl Node {
-    /// The same, and whether it may be stopped.
+    /// Adds whether the node is safe to stop.
     pub(crate) fn with_safety(self, safe: SafeToStop) -> Self {
         Self { safe_to_stop: Some(safe), ..self }
     }
@@ -690,7 +696,7 @@ mod tests {
             nodes: nodes.iter().map(|node| (*node).clone()).collect(),
             ..Default::default()
         };
-        assert_eq!(disagreements(&settings(), &view(&[&n1, &n2, &n3])), "", "n3 is down itself");
+        assert_eq!(disagreements(&settings(), &view(&[&n1, &n2, &n3])), "", "the view of a down node must be ignored");
         n3.state = NodeState::Up as i32;
         assert_eq!(
             disagreements(&settings(), &view(&[&n1, &n2, &n3])),
@@ -699,7 +705,7 @@ mod tests {
         n1.seen_by[1].state = NodeState::Up as i32;
         assert_eq!(
             disagreements(&settings(), &view(&[&n1, &n2, &n3])),
-            "  views  not everybody reaches n1: up n2 n3 (no link)\n"
+            "  views  some nodes cannot reach n1: up n2 n3 (no link)\n"
         );
     }
 
@@ -725,7 +731,7 @@ mod tests {
         let hints = vec![proto::v1::HintTotal { keys: 3, bytes: 500, ..Default::default() }];
         seen.stats = Some(NodeStats { hints, lost_data: true, ..Default::default() });
         let row = table(&settings(), 200_000, std::slice::from_ref(&seen)).tsv();
-        assert!(row.contains("n1\ta\tup, no vote\t50.0%\t50.0%\t0%\t3m12s\t2m40s\t"), "{row}");
+        assert!(row.contains("n1\ta\tup, resyncing\t50.0%\t50.0%\t0%\t3m12s\t2m40s\t"), "{row}");
         let json = serde_json::to_value(Node::of(&seen, 200_000)).unwrap();
         assert_eq!((&json["lag_ms"], &json["lag_known"]), (&192_000.into(), &true.into()));
         assert_eq!((&json["checked_ms"], &json["lost_data"]), (&160_000.into(), &true.into()));

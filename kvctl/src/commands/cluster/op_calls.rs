@@ -6,7 +6,7 @@ use crate::exit::Exit;
 use proto::natural;
 use proto::v1::{Op, OpsAction, OpsReply, OpsRequest};
 
-/// Asks for operations, or steers them; an empty name is all of them.
+/// Lists or controls operations. An empty `op` selects all of them.
 pub(crate) async fn ask(
     connection: &Connection,
     action: OpsAction,
@@ -14,9 +14,9 @@ pub(crate) async fn ask(
     bytes_per_second: Option<u64>,
 ) -> Result<OpsReply, Failure> {
     let request = OpsRequest { action: action.into(), op: op.to_owned(), bytes_per_second };
-    // Steering twice is steering once, so all of it may be said again.
+    // Control actions are idempotent, so they are retried like reads.
     let mut reply =
-        connection.call("asking for operations", Kind::Read, |_| request.clone()).await?;
+        connection.call("querying operations", Kind::Read, |_| request.clone()).await?;
     for op in &mut reply.ops {
         natural::sort_by_name(&mut op.pairs, |pair| &pair.to);
         natural::sort_by_name(&mut op.pairs, |pair| &pair.from);
@@ -26,12 +26,12 @@ pub(crate) async fn ask(
     Ok(reply)
 }
 
-/// The operation of this id or name.
+/// Returns the operation with the given ID or name.
 pub(crate) async fn one(connection: &Connection, op: &str) -> Result<Op, Failure> {
     first(ask(connection, OpsAction::List, op, None).await?, op)
 }
 
-/// The same, if there is one.
+/// Returns the operation with the given ID or name, or `None` if it does not exist.
 pub(crate) async fn find(connection: &Connection, op: &str) -> Result<Option<Op>, Failure> {
     match one(connection, op).await {
         Ok(op) => Ok(Some(op)),
@@ -40,10 +40,10 @@ pub(crate) async fn find(connection: &Connection, op: &str) -> Result<Option<Op>
     }
 }
 
-/// The one operation of an answer.
+/// Extracts the single operation from a reply.
 pub(crate) fn first(reply: OpsReply, op: &str) -> Result<Op, Failure> {
     reply.ops.into_iter().next().ok_or_else(|| {
-        let what = format!("there is no operation {op}");
+        let what = format!("operation {op} does not exist");
         Failure::new(Exit::NotFound, "OP_UNKNOWN", what).advice("kvctl ops list")
     })
 }

@@ -12,13 +12,13 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use std::time::Duration;
 
-/// How names begin that kvctl makes up.
+/// Prefix of the operation names that kvctl generates.
 pub(crate) const MADE_UP: &str = "kvctl-";
 
-/// An operation, as scripts read it.
+/// An operation in JSON output.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct OpJson {
-    /// Its id.
+    /// The operation's ID.
     op: String,
     op_id: String,
     by: String,
@@ -33,9 +33,9 @@ pub(crate) struct OpJson {
     bytes_total: String,
     bytes_done: String,
     bytes_per_second: String,
-    /// Null: no bound.
+    /// The transfer rate limit per node, or null if there is none.
     throttle_bytes_per_second: Option<String>,
-    /// Null: not known, or done.
+    /// Estimated time remaining in milliseconds. Null if it is unknown or the operation is done.
     eta_ms: Option<u64>,
     transitions: Transitions,
     needs_attention: bool,
@@ -45,7 +45,7 @@ pub(crate) struct OpJson {
     unheard: Vec<String>,
 }
 
-/// Partitions that go from one set of replicas, or one quorum, to another.
+/// Counts of the partitions that are changing their replica set or quorum.
 #[derive(Debug, JsonSchema, Serialize)]
 struct Transitions {
     total: String,
@@ -53,7 +53,7 @@ struct Transitions {
     closed: String,
 }
 
-/// What does not get on, as scripts read it.
+/// A stalled step of an operation, in JSON output.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct StuckJson {
     keyspace: String,
@@ -187,7 +187,7 @@ impl NodeJson {
     }
 }
 
-/// A state as scripts read it.
+/// Returns the name of an operation state in JSON output.
 pub(crate) fn state_name(state: OpState) -> &'static str {
     match state {
         OpState::Running => "running",
@@ -198,12 +198,13 @@ pub(crate) fn state_name(state: OpState) -> &'static str {
     }
 }
 
-/// How far it is, in whole percent.
+/// Returns an operation's progress in whole percent.
 pub(crate) fn progress_percent(op: &Op) -> u64 {
     (progress(op) * 100.0) as u64
 }
 
-/// Copies, bytes, rate and what is left, for a bar: `48/77 copies  57.1/91.6 GiB  58.0 MiB/s`.
+/// Formats the copies, bytes, rate and ETA for a progress bar, such as `48/77 copies  57.1/91.6 GiB
+/// 58.0 MiB/s`.
 pub(crate) fn amounts(op: &Op) -> String {
     let mut parts = Vec::new();
     if op.copies_total > 0 {
@@ -225,7 +226,8 @@ pub(crate) fn amounts(op: &Op) -> String {
     parts.join("  ")
 }
 
-/// A dated line's words: `op-7f3a 62% 48/77 57.1/91.6GiB 58.0MiB/s eta=10m05s stuck=1`.
+/// Formats a one-line progress report, such as `op-7f3a 62% 48/77 57.1/91.6GiB 58.0MiB/s eta=10m05s
+/// stuck=1`.
 pub(crate) fn line(op: &Op) -> String {
     let mut text = format!("{} {}%", op.id, progress_percent(op));
     if op.copies_total > 0 {
@@ -246,15 +248,16 @@ pub(crate) fn line(op: &Op) -> String {
     text + &format!(" stuck={}", stuck_count(op))
 }
 
-/// `default #30 n12→n15 sync: disk queue full, for 1m40s, and 2 partitions more`.
+/// Describes a stalled step, such as `default #30 n12→n15 sync: disk queue full, for 1m40s, and 2
+/// more partitions`.
 pub(crate) fn stuck_words(settings: &Settings, stuck: &Stuck, now_ms: u64) -> String {
     let arrow = if settings.ascii { "->" } else { "→" };
     let who = match stuck.from.as_str() {
         "" => stuck.node.clone(),
         from => format!("{from}{arrow}{}", stuck.node),
     };
-    let why = if stuck.why.is_empty() { "no reason is known" } else { &stuck.why };
-    // What a node that leaves has yet to hand over is of no one partition.
+    let why = if stuck.why.is_empty() { "reason unknown" } else { &stuck.why };
+    // The data that a leaving node still has to hand over is not specific to one partition.
     let place = match stuck.keyspace.as_str() {
         "" => String::new(),
         keyspace => format!("{keyspace} #{} ", stuck.partition),
@@ -265,12 +268,13 @@ pub(crate) fn stuck_words(settings: &Settings, stuck: &Stuck, now_ms: u64) -> St
         words += &format!(", for {}", duration::format(age));
     }
     if stuck.more > 0 {
-        words += &format!(", and {} more", counted(u64::from(stuck.more), "partition"));
+        words += &format!(", and {}", counted(u64::from(stuck.more), "more partition"));
     }
     words
 }
 
-/// Everything that keeps an operation from getting on, a line each; one line if nobody knows.
+/// Returns one line for each reason that an operation is not progressing, or a placeholder line if
+/// none is known.
 pub(crate) fn obstacles(settings: &Settings, op: &Op, now_ms: u64) -> Vec<String> {
     let arrow = if settings.ascii { "->" } else { "→" };
     let mut lines: Vec<String> =
@@ -278,26 +282,26 @@ pub(crate) fn obstacles(settings: &Settings, op: &Op, now_ms: u64) -> Vec<String
     let waiting = op.pairs.iter().filter(|pair| !pair.why.is_empty());
     lines.extend(waiting.map(|pair| {
         let left = pair.copies_total.saturating_sub(pair.copies_done);
-        format!("{}{arrow}{}: {left} copies wait: {}", pair.from, pair.to, pair.why)
+        format!("{}{arrow}{}: {left} copies waiting: {}", pair.from, pair.to, pair.why)
     }));
     if !op.unheard.is_empty() {
-        lines.push(format!("not heard: {}", op.unheard.join(", ")));
+        lines.push(format!("no response from {}", op.unheard.join(", ")));
     }
     if op.state() == OpState::Paused {
         lines.push(paused(op));
     }
     if lines.is_empty() {
-        lines.push("no node gives a reason".to_owned());
+        lines.push("no node reports a reason".to_owned());
     }
     lines
 }
 
-/// Why a paused operation does not get on.
+/// Returns the message that explains how to resume a paused operation.
 pub(crate) fn paused(op: &Op) -> String {
-    format!("it is paused; to resume it: kvctl ops resume {}", op.id)
+    format!("the operation is paused; to resume it: kvctl ops resume {}", op.id)
 }
 
-/// One operation above its table of pairs.
+/// Formats the summary of an operation that appears above its transfer table.
 pub(crate) fn heading(settings: &Settings, op: &Op, now_ms: u64) -> String {
     let until = if op.ended_at_ms > 0 { op.ended_at_ms } else { now_ms };
     let age = duration::format(Duration::from_millis(until.saturating_sub(op.at_ms)));
@@ -327,12 +331,13 @@ pub(crate) fn heading(settings: &Settings, op: &Op, now_ms: u64) -> String {
         |stuck: &Stuck| format!("  {warning} stuck  {}", stuck_words(settings, stuck, now_ms));
     lines.extend(op.stuck.iter().map(stuck));
     if !op.unheard.is_empty() {
-        lines.push(format!("  {warning} not heard  {}", op.unheard.join(", ")));
+        lines.push(format!("  {warning} no response  {}", op.unheard.join(", ")));
     }
     lines.iter().map(|line| printable(line) + "\n").collect()
 }
 
-/// The name somebody gave it. Who does not get one made up, which says nothing to anybody.
+/// Returns the name that the user gave the operation. Generated names are omitted because they
+/// carry no information.
 pub(crate) fn given_name(op: &Op) -> Option<&str> {
     let made_up = op.op_id.is_empty() || op.op_id.starts_with(MADE_UP);
     (!made_up).then_some(op.op_id.as_str())
@@ -347,7 +352,7 @@ fn described(op: &Op) -> &'static str {
     }
 }
 
-/// Who gives whom how much.
+/// Builds the table of transfers by source and destination node.
 pub(crate) fn pairs(settings: &Settings, op: &Op) -> Table {
     let mut table = Table::new(&["FROM", "TO", "COPIES", "DATA", "RATE", "ETA", "STATE"])
         .sparing(&["RATE", "DATA", "ETA"]);
@@ -381,7 +386,7 @@ fn pair_state(settings: &Settings, pair: &MovePair) -> Cell {
     }
 }
 
-/// `#77 copying 68%`.
+/// Describes a transfer in progress, such as `#77 copying 68%`.
 pub(crate) fn moving_words(moving: &Moving) -> String {
     let percent = moving.progress_ratio * 100.0;
     format!("#{} {} {percent:.0}%", moving.partition, moving.state)
@@ -393,7 +398,8 @@ pub(crate) mod tests {
     use crate::args::Global;
     use proto::v1::LayoutRef;
 
-    /// Half of a node's copies are there, and one does not come.
+    /// Returns an operation that has copied about half of a node's replicas and has one stalled
+    /// transfer.
     pub(crate) fn sample() -> Op {
         let moving = Moving {
             partition: 77,
@@ -489,7 +495,7 @@ op-7f3a1b2c  running for 16m40s  by alice@ops1  named deploy-812  ring 119
   + n13 zone a
   63%  48/77 copies  57.1/91.6 GiB  58.0 MiB/s  ETA 10m05s
   share  n13  0.0% → 5.2% → 6.5%
-  ▲ stuck  default #30 n12→n13 sync: disk queue full, for 1m40s, and 2 partitions more
+  ▲ stuck  default #30 n12→n13 sync: disk queue full, for 1m40s, and 2 more partitions
 FROM  TO   COPIES  DATA           RATE       ETA  STATE
 n10   n13  7/10    7.0/11.0 GiB   9.0 MiB/s  ?    #77 copying 68%
 n7    n13  10/10   10.0/11.0 GiB  -          -    done
@@ -507,15 +513,15 @@ n12   n13  3/10    3.0/11.0 GiB   9.0 MiB/s  ?    ▲ disk queue full
         assert_eq!(
             obstacles(&settings, &sample(), 2_000_000),
             [
-                "default #30 n12->n13 sync: disk queue full, for 1m40s, and 2 partitions more",
-                "n12->n13: 7 copies wait: disk queue full",
+                "default #30 n12->n13 sync: disk queue full, for 1m40s, and 2 more partitions",
+                "n12->n13: 7 copies waiting: disk queue full",
             ]
         );
-        assert_eq!(obstacles(&settings, &Op::default(), 0), ["no node gives a reason"]);
+        assert_eq!(obstacles(&settings, &Op::default(), 0), ["no node reports a reason"]);
         let paused = Op { id: "op-1".into(), state: OpState::Paused as i32, ..Default::default() };
         assert_eq!(
             obstacles(&settings, &paused, 0),
-            ["it is paused; to resume it: kvctl ops resume op-1"]
+            ["the operation is paused; to resume it: kvctl ops resume op-1"]
         );
     }
 }

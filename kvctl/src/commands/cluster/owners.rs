@@ -10,21 +10,21 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::BTreeMap;
 
-/// What one node owns.
+/// One node's share of the ring.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct Owner {
     pub node: String,
     zone: String,
     weight: u32,
     pub copies: u32,
-    /// Of those, copies it is the first replica of.
+    /// Number of partitions for which the node is the first replica.
     pub first: u32,
     share_ratio: f64,
-    /// What weights and zones would give it; null: not known.
+    /// The node's fair share according to weights and zones, or null if unknown.
     fair_ratio: Option<f64>,
 }
 
-/// What the nodes of a zone own together.
+/// The combined share of the nodes in a zone.
 #[derive(Debug, JsonSchema, PartialEq, Serialize)]
 pub(crate) struct Zone {
     pub zone: String,
@@ -36,14 +36,15 @@ pub(crate) struct Zone {
     fair_ratio: Option<f64>,
 }
 
-/// What each node owns of the table of a keyspace.
+/// Computes each node's share of a keyspace's partitions.
 pub(crate) fn owners(
     view: &ClusterView,
     layout: &LayoutView,
     table: &v1::Table,
     keyspace: &Keyspace,
 ) -> Vec<Owner> {
-    // Fair shares are served for the keyspace "default" only, and hold for those of the same N.
+    // The cluster reports fair shares only for keyspace "default". They also apply to keyspaces
+    // with the same N.
     let served = keyspace.n == default_n(view) || keyspace.name == "default";
     let (mut copies, mut first) = (vec![0; layout.members.len()], vec![0; layout.members.len()]);
     for (position, slot) in table.slots.iter().enumerate() {
@@ -75,7 +76,7 @@ fn default_n(view: &ClusterView) -> u32 {
     default.next().map_or(0, |keyspace| keyspace.n)
 }
 
-/// The same by zone.
+/// Aggregates the nodes' shares by zone.
 pub(crate) fn zones(owners: &[Owner]) -> Vec<Zone> {
     let mut zones: BTreeMap<&str, Zone> = BTreeMap::new();
     for owner in owners {

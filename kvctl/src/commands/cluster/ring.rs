@@ -20,7 +20,8 @@ use proto::v1::{
 use schemars::JsonSchema;
 use serde::Serialize;
 
-/// Cells of the strip at most; a cell stands for the same number of partitions each.
+/// Maximum number of cells in the availability strip. Each cell represents the same number of
+/// partitions.
 const STRIP_CELLS: usize = 128;
 const STRIP_ROW: usize = 64;
 
@@ -32,7 +33,7 @@ pub(crate) struct Ring {
     arc_bits: u32,
     keyspace: String,
     n: u32,
-    /// Nodes that could not be asked what they keep for others.
+    /// Nodes whose hints could not be queried.
     unheard: Vec<String>,
     nodes: Vec<Owner>,
     zones: Vec<Zone>,
@@ -44,18 +45,19 @@ struct Partition {
     partition: u32,
     range_start: String,
     range_end: String,
-    /// In order of preference.
+    /// The replica nodes in order of preference.
     nodes: Vec<String>,
     live: u32,
     replicas: Vec<Replica>,
 }
 
-/// One copy of a partition, and what it lacks. What is not known is null.
+/// One replica of a partition and its lag. Unknown figures are null.
 #[derive(Debug, JsonSchema, Serialize)]
 struct Replica {
     node: String,
     state: &'static str,
-    /// Null: none is known, which is 0 only with `lag_known`.
+    /// Replication lag in milliseconds. Null if no writes are known to be missing but `lag_known`
+    /// is false.
     lag_ms: Option<u64>,
     lag_known: bool,
     keys: String,
@@ -64,11 +66,11 @@ struct Replica {
     differing: String,
 }
 
-/// Which partitions.
+/// A filter that selects partitions.
 pub(crate) struct Which {
-    /// Those this node holds a copy of.
+    /// Selects only partitions that have a replica on this node.
     pub(crate) node: Option<String>,
-    /// Those with a copy that lacks something, or may.
+    /// Selects only partitions with a replica that is or may be missing writes.
     pub(crate) lagging: bool,
 }
 
@@ -107,12 +109,12 @@ pub(crate) async fn show(
     Ok(Exit::Ok)
 }
 
-/// The whole layout.
+/// Fetches the full layout.
 pub(crate) async fn layout(connection: &Connection) -> Result<LayoutView, Failure> {
     connection.call("reading the layout", Kind::Read, |_| GetLayoutRequest {}).await
 }
 
-/// Every partition of a keyspace, or only those a node holds a copy of.
+/// Fetches all partitions of a keyspace, or only those with a replica on `node`.
 pub(crate) async fn partitions(
     connection: &Connection,
     keyspace: &str,
@@ -121,12 +123,12 @@ pub(crate) async fn partitions(
     let (keyspace, node) = (keyspace.to_owned(), node.unwrap_or_default().to_owned());
     let request = GetPartitionsRequest { keyspace, node };
     let mut reply =
-        connection.call("asking who holds what", Kind::Read, |_| request.clone()).await?;
+        connection.call("fetching partition assignments", Kind::Read, |_| request.clone()).await?;
     natural::sort(&mut reply.unheard);
     Ok(reply)
 }
 
-/// The replicas of every partition, row by row, as a keyspace has them.
+/// Returns the validated assignment table for keyspaces with `n` replicas.
 pub(crate) fn table(layout: &LayoutView, n: u32) -> Result<&v1::Table, Failure> {
     let bits = layout.partition_bits;
     let rows = 1_usize.checked_shl(bits).filter(|_| (1..=20).contains(&bits));
@@ -136,7 +138,7 @@ pub(crate) fn table(layout: &LayoutView, n: u32) -> Result<&v1::Table, Failure> 
             && table.slots.iter().all(|slot| (*slot as usize) < layout.members.len())
     };
     let found = layout.tables.iter().find(|table| table.n == n).filter(is_sound);
-    found.ok_or_else(|| Failure::internal("the layout received contradicts itself"))
+    found.ok_or_else(|| Failure::internal("the node returned an inconsistent layout"))
 }
 
 fn ring(view: &ClusterView, layout: &LayoutView, reply: &PartitionsReply) -> Result<Ring, Failure> {
@@ -184,9 +186,9 @@ pub(crate) fn keyspace<'a>(layout: &'a LayoutView, name: &str) -> Result<&'a Key
     let found = layout.keyspaces.iter().find(|keyspace| keyspace.name == name);
     found.ok_or_else(|| {
         let known: Vec<&str> = layout.keyspaces.iter().map(|k| k.name.as_str()).collect();
-        let what = format!("there is no keyspace {name}");
+        let what = format!("keyspace {name} does not exist");
         Failure::new(Exit::NotFound, "KEYSPACE_UNKNOWN", what)
-            .why(format!("the layout has: {}", known.join(", ")))
+            .why(format!("existing keyspaces: {}", known.join(", ")))
     })
 }
 
@@ -202,17 +204,17 @@ fn heading(settings: &Settings, view: &ClusterView, ring: &Ring) -> String {
     let bits = ring.partition_bits;
     if bits > ring.arc_bits {
         text += &format!(
-            "lag is counted in {} arcs of {} partitions each\n",
+            "lag is tracked in {} arcs of {} partitions each\n",
             1_u64 << ring.arc_bits.min(63),
             1_u64 << (bits - ring.arc_bits).min(63)
         );
     }
     if !ring.unheard.is_empty() {
         let names = ring.unheard.join(", ");
-        text += &format!("not heard: {names}; what they keep for others is not in LAG\n");
+        text += &format!("no response from {names}; LAG does not include their hints\n");
     }
     if ring.partitions.len() < 1 << bits.min(20) {
-        return text; // the strip is of the whole ring
+        return text; // the strip is only drawn for the whole ring
     }
     let live: Vec<u8> =
         ring.partitions.iter().map(|p| u8::try_from(p.live).unwrap_or(u8::MAX)).collect();
@@ -237,8 +239,8 @@ fn signs(ascii: bool) -> [char; 4] {
     if ascii { ['.', 'o', '!', 'X'] } else { ['·', 'o', '!', '✖'] }
 }
 
-/// A sign for each cell: of all N live, one missing, more missing, none live the worst that any of
-/// its partitions has.
+/// Returns one symbol per cell for the worst state among its partitions: all replicas live, one
+/// missing, several missing, or none live.
 fn strip(live: &[u8], n: u32, signs: [char; 4]) -> Vec<char> {
     let per_cell = live.len().div_ceil(STRIP_CELLS).max(1);
     let worst = |cell: &[u8]| cell.iter().copied().min().unwrap_or_default();
@@ -275,7 +277,8 @@ fn partition_table(settings: &Settings, reply: &PartitionsReply) -> Table {
     table
 }
 
-/// `2900…–29ff…`: as many digits as tell the partitions apart, and two more.
+/// Formats a token range, such as `2900…–29ff…`, with two more digits than are needed to
+/// distinguish partitions.
 fn tokens(settings: &Settings, seen: &PartitionView, bits: u32) -> String {
     let digits = bits.div_ceil(4) as usize + 2;
     let head = |token: &[u8]| hex(token).chars().take(digits).collect::<String>();
@@ -283,7 +286,7 @@ fn tokens(settings: &Settings, seen: &PartitionView, bits: u32) -> String {
     if settings.ascii { format!("{first}..-{last}..") } else { format!("{first}…–{last}…") }
 }
 
-/// Names in order, with a sign behind those that are not up.
+/// Lists the replica names in order, with a symbol after each node that is not up.
 fn replicas(settings: &Settings, seen: &PartitionView) -> String {
     let [down, suspect] = if settings.ascii { ["X", "!"] } else { ["✖", "▲"] };
     let names = seen.replicas.iter().map(|replica| match replica.state() {
@@ -295,8 +298,7 @@ fn replicas(settings: &Settings, seen: &PartitionView) -> String {
     names.collect::<Vec<_>>().join(" ")
 }
 
-/// `n2 3m12s`: the replica that is the furthest behind; one that may be comes before one that is
-/// not.
+/// Formats the replica with the highest lag, such as `n2 3m12s`. Unknown lag ranks above no lag.
 fn worst_lag(seen: &PartitionView, now_ms: u64) -> Cell {
     let age = |replica: &&ReplicaView| match replica.since_ms {
         0 => u64::from(!replica.known),
@@ -308,7 +310,7 @@ fn worst_lag(seen: &PartitionView, now_ms: u64) -> Cell {
 }
 
 fn oldest_check(seen: &PartitionView) -> u64 {
-    // One that is not known makes the whole unknown, and 0 is the least.
+    // An unknown time is 0, so any unknown replica makes the result unknown.
     seen.replicas.iter().map(|replica| replica.checked_at_ms).min().unwrap_or(0)
 }
 

@@ -7,28 +7,28 @@ use proto::v1::{Keyspace, LayoutView, Table};
 use std::f64::consts::TAU;
 use std::fmt::Write;
 
-/// More could not be told apart.
+/// Maximum number of partition bits to draw. More partitions would be indistinguishable.
 const PARTITION_BITS_MAX: u32 = 14;
 
 const CENTRE: f64 = 320.0;
 const OUTER: f64 = 300.0;
-/// What the bands leave free in the middle.
+/// Radius of the empty area in the centre.
 const INNER: f64 = 110.0;
 const BAND_MAX: f64 = 48.0;
-/// Where the list of nodes begins, and how high a line of it is.
+/// Horizontal position of the legend.
 const LIST_X: f64 = 660.0;
 const LIST_LINE: f64 = 22.0;
 
-/// The ring as an SVG document.
+/// Renders the ring as an SVG document.
 pub(crate) fn of(
     layout: &LayoutView,
     keyspace: &Keyspace,
     table: &Table,
 ) -> Result<String, Failure> {
     if layout.partition_bits > PARTITION_BITS_MAX {
-        let what = format!("a ring of {} partitions is not drawn", 1_u64 << layout.partition_bits);
+        let what = format!("cannot draw a ring with {} partitions", 1_u64 << layout.partition_bits);
         return Err(Failure::new(Exit::Refused, "RING_TOO_LARGE", what)
-            .why(format!("more than {} could not be told apart", 1 << PARTITION_BITS_MAX))
+            .why(format!("at most {} partitions can be drawn legibly", 1 << PARTITION_BITS_MAX))
             .advice("kvctl ring export -o json"));
     }
     let colors = colors(layout);
@@ -69,7 +69,7 @@ pub(crate) fn of(
     Ok(svg + "</svg>\n")
 }
 
-/// What it is a picture of, in the middle.
+/// Renders the caption in the centre of the ring.
 fn words(layout: &LayoutView, keyspace: &Keyspace, partitions: usize) -> String {
     let depth = layout.layout.as_ref().map(|layout| layout.depth).unwrap_or_default();
     let lines = [
@@ -84,7 +84,7 @@ fn words(layout: &LayoutView, keyspace: &Keyspace, partitions: usize) -> String 
     lines.iter().enumerate().map(line).collect()
 }
 
-/// Which colour is whose, and how much it holds.
+/// Renders the legend, which shows each node's colour and share.
 fn list(layout: &LayoutView, table: &Table, colors: &[String]) -> String {
     let mut members: Vec<usize> = (0..layout.members.len()).collect();
     proto::sort::by(&mut members, |a, b| {
@@ -110,8 +110,8 @@ fn list(layout: &LayoutView, table: &Table, colors: &[String]) -> String {
     text
 }
 
-/// A piece of a band, clockwise from the top. A whole circle is two halves: an arc that ends where it
-/// begins is none.
+/// Returns the path of a band segment, clockwise from the top. A full circle is drawn as two
+/// halves, because SVG omits an arc whose endpoints coincide.
 fn arc(first: usize, count: usize, of: usize, outer: f64, width: f64) -> String {
     if count == of && of > 1 {
         let half = of / 2;
@@ -132,7 +132,8 @@ fn arc(first: usize, count: usize, of: usize, outer: f64, width: f64) -> String 
     )
 }
 
-/// A colour for each member. Steps of the golden angle keep any few that follow each other apart.
+/// Returns a colour for each member. Hues advance by the golden angle so that consecutive members
+/// look different.
 fn colors(layout: &LayoutView) -> Vec<String> {
     let color = |slot: usize| {
         let hue = (slot as f64 * 137.508) % 360.0;
@@ -178,7 +179,7 @@ mod tests {
     #[test]
     fn a_node_alone_has_the_whole_circle() {
         assert_eq!(arc(0, 4, 4, 300.0, 40.0).matches('M').count(), 2);
-        assert!(arc(0, 3, 4, 300.0, 40.0).contains(" 0 1 1 "), "the long way round");
+        assert!(arc(0, 3, 4, 300.0, 40.0).contains(" 0 1 1 "), "the large-arc flag must be set");
     }
 
     #[test]

@@ -10,7 +10,8 @@ use proto::v1::{ClusterView, GetSafetyRequest, Mode, NodeSafety, QuorumMeaning, 
 use schemars::JsonSchema;
 use serde::Serialize;
 
-/// Whether a node may be stopped, as scripts read it. Null: it is already down, or nobody knows.
+/// Whether a node is safe to stop, in JSON output. `ok` is null if the node is already down or the
+/// answer is unknown.
 #[derive(Debug, Default, JsonSchema, Serialize)]
 pub(crate) struct SafeToStop {
     ok: Option<bool>,
@@ -28,7 +29,7 @@ impl SafeToStop {
     }
 }
 
-/// What a keyspace's quorum means, as scripts read it.
+/// The availability and consistency guarantees of a keyspace's quorum settings, in JSON output.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct Meaning {
     n: u32,
@@ -38,7 +39,7 @@ pub(crate) struct Meaning {
     partitions: u32,
     gets_fail: u32,
     puts_fail: u32,
-    /// How many more nodes, any, may go down until some fail.
+    /// Number of additional node failures, in any combination, that gets can tolerate.
     gets_survive: u32,
     puts_survive: u32,
     overlaps: bool,
@@ -61,12 +62,12 @@ impl Meaning {
     }
 }
 
-/// Asks which nodes may be stopped.
+/// Fetches which nodes are safe to stop.
 pub(crate) async fn of_nodes(connection: &Connection) -> Result<SafetyReply, Failure> {
     ask(connection, GetSafetyRequest::default()).await
 }
 
-/// Asks what a keyspace's quorum means now, and what another would.
+/// Fetches the guarantees of a keyspace's current quorum settings and of the proposed ones.
 pub(crate) async fn of_quorum(
     connection: &Connection,
     keyspace: &str,
@@ -76,7 +77,7 @@ pub(crate) async fn of_quorum(
     ask(connection, GetSafetyRequest { keyspace: keyspace.to_owned(), n, r, w, mode }).await
 }
 
-/// The same with the cluster that it is of.
+/// Fetches the quorum guarantees together with the cluster view.
 pub(crate) async fn asked(
     connection: &Connection,
     keyspace: &str,
@@ -87,10 +88,10 @@ pub(crate) async fn asked(
 }
 
 async fn ask(connection: &Connection, request: GetSafetyRequest) -> Result<SafetyReply, Failure> {
-    connection.call("asking what is safe", Kind::Read, |_| request.clone()).await
+    connection.call("fetching the safety report", Kind::Read, |_| request.clone()).await
 }
 
-/// A mode as the contract has it.
+/// Converts a mode argument to its protobuf value.
 pub(crate) fn mode_of(mode: ModeArg) -> Mode {
     match mode {
         ModeArg::Sloppy => Mode::Sloppy,
@@ -99,7 +100,7 @@ pub(crate) fn mode_of(mode: ModeArg) -> Mode {
     }
 }
 
-/// Whether a node may be stopped, in words.
+/// Describes whether a node is safe to stop.
 pub(crate) fn words(safety: &NodeSafety) -> String {
     match safety {
         NodeSafety { down: true, .. } => "-".to_owned(),
@@ -110,7 +111,7 @@ pub(crate) fn words(safety: &NodeSafety) -> String {
     }
 }
 
-/// The same in a column; `?` if it was not told.
+/// Formats whether a node is safe to stop as a table cell, or `?` if that is unknown.
 pub(crate) fn cell(safety: Option<&NodeSafety>) -> Cell {
     match safety {
         None => "?".into(),

@@ -31,7 +31,7 @@ pub(crate) struct Status {
     ops: Vec<OpJson>,
 }
 
-/// An operation under way, as far as the viewpoint knows; `ops show` asks every node.
+/// An operation in progress, as known to the connected node. `ops show` queries every node.
 #[derive(Debug, JsonSchema, Serialize)]
 struct OpJson {
     op: String,
@@ -39,11 +39,11 @@ struct OpJson {
     more_lines: u32,
     state: &'static str,
     at: String,
-    /// As in `ops show`.
+    /// Progress from 0 to 1, as in `ops show`.
     progress_ratio: f64,
     copies_total: String,
     copies_done: String,
-    /// What it waits for, if it has stood still for a minute.
+    /// The step that the operation is waiting for, if it has stalled for a minute.
     stuck: Option<StuckJson>,
 }
 
@@ -62,13 +62,13 @@ pub(crate) async fn run(settings: &Settings, connection: &Connection) -> Result<
     Ok(Exit::Ok)
 }
 
-/// The answer for a view, in the form that is wanted.
+/// Renders the status of a view in the selected output format.
 pub(crate) async fn text(
     settings: &Settings,
     connection: &Connection,
     view: &ClusterView,
 ) -> Result<String, Failure> {
-    // A node that cannot say what is safe says how it is all the same.
+    // Show the status even if the node cannot report which nodes are safe to stop.
     let safety = safety::of_nodes(connection).await.map(|reply| reply.nodes).unwrap_or_default();
     let answer = Answer {
         envelope: &Envelope::of_view("kvctl.status/v1", view, status(view, &safety)),
@@ -120,7 +120,8 @@ impl OpJson {
     }
 }
 
-/// The table of nodes, with whether each may be stopped by the R and W of keyspace "default".
+/// Builds the node table, including whether each node is safe to stop given the R and W of keyspace
+/// "default".
 fn nodes(settings: &Settings, view: &ClusterView, safety: &[NodeSafety]) -> Table {
     let mut table = table(settings, view.observed_at_ms, &view.nodes);
     let keyspaces = view.keyspaces.iter().filter_map(|view| view.keyspace.as_ref());
@@ -138,7 +139,8 @@ fn of_node<'a>(safety: &'a [NodeSafety], name: &str) -> Option<&'a NodeSafety> {
     safety.iter().find(|safety| safety.node == name)
 }
 
-/// `» op-7f3a1b2c + n13 zone a, 2 more  62%  48/77 copies`, a line for each operation under way.
+/// Formats one line per operation in progress, such as `» op-7f3a1b2c + n13 zone a, 2 more  62%
+/// 48/77 copies`.
 fn ops_lines(settings: &Settings, ops: &[OpSummary], now_ms: u64) -> String {
     let sign = if settings.ascii { ">" } else { "»" };
     let (on, off) = if settings.stdout.color { ("\x1b[36m", "\x1b[0m") } else { ("", "") };
@@ -165,7 +167,7 @@ fn ops_lines(settings: &Settings, ops: &[OpSummary], now_ms: u64) -> String {
     ops.iter().map(line).collect()
 }
 
-/// Which cluster this is, on which ring, and who says so.
+/// Formats the header line with the cluster name, the ring version and the connected node.
 pub(crate) fn cluster_line(view: &ClusterView) -> String {
     let id = hex(&view.id);
     let depth =
@@ -204,7 +206,7 @@ fn up(view: &ClusterView) -> usize {
     view.nodes.iter().filter(up).count()
 }
 
-/// Name, sign, ASCII sign and colour.
+/// Returns a severity's name, symbol, ASCII symbol and tone.
 fn level(level: Level) -> (&'static str, &'static str, &'static str, Tone) {
     match level {
         Level::Ok => ("ok", "●", "*", Tone::Plain),

@@ -14,7 +14,8 @@ use proto::v1::{ClusterView, NodeState, SeenBy};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-/// What one node says, as scripts read it. Null and empty: it was not heard.
+/// One node's view of the cluster, in JSON output. Fields are null or empty if the node has not
+/// reported.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct Opinion {
     node: String,
@@ -25,7 +26,7 @@ pub(crate) struct Opinion {
     suspect: Vec<String>,
     down: Vec<String>,
     unknown: Vec<String>,
-    /// Those it cannot send requests.
+    /// Nodes that this node cannot send requests to.
     unlinked: Vec<String>,
 }
 
@@ -72,7 +73,7 @@ fn opinion(view: &ClusterView, name: &str) -> Opinion {
 
 fn table(settings: &Settings, view: &ClusterView, opinions: &[Opinion]) -> Table {
     let titles =
-        ["NODE", "STATE", "RING", "LAYOUT", "SAYS UP", "SUSPECT", "DOWN", "UNKNOWN", "NO LINK TO"];
+        ["NODE", "STATE", "RING", "LAYOUT", "SEES UP", "SUSPECT", "DOWN", "UNKNOWN", "NO LINK TO"];
     let mut table = Table::new(&titles).sparing(&["LAYOUT", "UNKNOWN"]);
     let agreed = view.layout.as_ref().map(|layout| hex(&layout.id));
     for (node, said) in view.nodes.iter().zip(opinions) {
@@ -132,6 +133,6 @@ mod tests {
         let second = opinion(&view, "n2");
         assert_eq!((second.up.len(), second.unlinked), (2, vec!["n3".to_owned()]));
         assert_eq!(second.ring.as_deref(), Some("3"));
-        assert!(opinion(&view, "n3").up.is_empty(), "it was not heard");
+        assert!(opinion(&view, "n3").up.is_empty(), "n3 has not reported any view");
     }
 }

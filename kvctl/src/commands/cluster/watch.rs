@@ -17,13 +17,14 @@ use std::io;
 use std::time::{Duration, Instant};
 use terminal_size::{Height, Width, terminal_size_of};
 
-/// Shows the cluster until nobody wants to see it, or it cannot be reached any more.
+/// Shows the cluster status repeatedly until the output is closed or the cluster becomes
+/// unreachable.
 pub(crate) async fn status(
     settings: &Settings,
     connection: &Connection,
     every: Duration,
 ) -> Result<Exit, Failure> {
-    // What is only preferred gives way to what there is.
+    // Map the configured format to one that watching supports.
     let format = match settings.format {
         Format::Json | Format::Jsonl => Format::Jsonl,
         Format::Wide => Format::Wide,

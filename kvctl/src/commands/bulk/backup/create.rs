@@ -29,13 +29,13 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
-/// Keys a page.
+/// Number of keys per scan page.
 const PAGE_KEYS: u32 = 1024;
 
-/// Keys in one call for their values.
+/// Maximum number of keys per batch get.
 const GET_KEYS: usize = 256;
 
-/// With as many files a partition is written anew.
+/// Number of files at which a partition is rewritten in full instead of incrementally.
 const FILES_MAX: usize = 8;
 
 pub(super) async fn run(
@@ -84,7 +84,7 @@ pub(super) async fn run(
     note(
         settings,
         &format!(
-            "backed up {} keys, {} in {seconds:.1} s, {} of them read",
+            "backed up {} keys, {} in {seconds:.1} s ({} read from the cluster)",
             tally.keys,
             size(tally.bytes),
             size(tally.source_bytes)
@@ -96,7 +96,7 @@ pub(super) async fn run(
     })
 }
 
-/// All keyspaces, or the one that is typed.
+/// Returns the keyspaces to back up: the one given with `--keyspace`, or all of them.
 fn wanted(settings: &Settings, view: &ClusterView) -> Result<Vec<KeyspaceView>, Failure> {
     let name = |view: &KeyspaceView| view.keyspace.clone().unwrap_or_default().name;
     let mut keyspaces = view.keyspaces.clone();
@@ -104,7 +104,7 @@ fn wanted(settings: &Settings, view: &ClusterView) -> Result<Vec<KeyspaceView>, 
         keyspaces.retain(|keyspace| name(keyspace) == settings.keyspace);
     }
     if keyspaces.is_empty() {
-        let what = format!("there is no keyspace {}", settings.keyspace);
+        let what = format!("keyspace {} does not exist", settings.keyspace);
         return Err(
             Failure::new(Exit::NotFound, "KEYSPACE_UNKNOWN", what).advice("kvctl keyspaces list")
         );
@@ -115,13 +115,13 @@ fn wanted(settings: &Settings, view: &ClusterView) -> Result<Vec<KeyspaceView>, 
     Ok(keyspaces)
 }
 
-/// What an earlier backup has of a keyspace.
+/// Returns the directory of an earlier backup and its manifest entry for a keyspace.
 fn earlier<'a>(before: &'a Found, policy: &Policy) -> Option<(&'a Path, &'a Kept)> {
     let mut kept = before.manifest.keyspaces.iter();
     Some((&before.path, kept.find(|kept| kept.policy.name == policy.name)?))
 }
 
-/// One keyspace on its way into a backup.
+/// The state of one keyspace while it is being backed up.
 struct Copying<'a> {
     settings: &'a Settings,
     connection: &'a Connection,
@@ -158,7 +158,7 @@ impl Copying<'_> {
         Ok(parts)
     }
 
-    /// Gives how many bytes of values were read, too.
+    /// Backs up one partition. Returns its manifest entry and the number of value bytes read.
     async fn partition(&self, number: u32) -> Result<(Part, u64), Failure> {
         let earlier = self.before.and_then(|(path, kept)| {
             let part = kept.partitions.iter().find(|part| part.partition == number)?;
@@ -183,7 +183,7 @@ impl Copying<'_> {
         Ok((part, read))
     }
 
-    /// Hands out the keys of a partition, page by page, and says of each page whether it is complete.
+    /// Scans a partition and passes each page to `take`, along with whether the page is complete.
     async fn each(
         &self,
         partition: u32,
@@ -207,14 +207,14 @@ impl Copying<'_> {
         }
     }
 
-    /// Writes what a key holds to the file, which is made for the first.
+    /// Writes a key's values to the partition's file, creating the file on first use.
     fn keep(
         &self,
         file: &mut Option<Writer>,
         part: &mut Part,
         (key, siblings, context): (&[u8], &[proto::v1::Sibling], &[u8]),
     ) -> Result<(), Failure> {
-        // What is damaged is told of, and the rest goes on: half a backup beats none.
+        // Report a corrupt value and continue, because a partial backup is better than none.
         if let Some(failure) = siblings.iter().find_map(|it| verify(key, it).err()) {
             failure.report(self.settings.shape());
             self.mark_incomplete();
@@ -248,15 +248,15 @@ impl Copying<'_> {
         Ok(file.insert(made))
     }
 
-    /// Takes over what an earlier backup has of a partition, and adds what has changed. `None`: so much has
-    /// that it is better written anew.
+    /// Reuses the partition's files from an earlier backup and adds the changes since then. Returns
+    /// `None` if the partition should be rewritten in full instead.
     async fn changes(&self, path: &Path, earlier: &Part) -> Result<Option<(Part, u64)>, Failure> {
         if earlier.files.len() >= FILES_MAX {
             return Ok(None);
         }
         let (folder, files) = (path.to_owned(), earlier.files.clone());
         let known = tokio::task::spawn_blocking(move || records::marks(&folder, &files)).await;
-        // An earlier backup that is damaged is no use; this one will be whole.
+        // A corrupt earlier backup cannot be reused, so back up the partition in full.
         let Ok(Ok(known)) = known else { return Ok(None) };
         let mut found = Compared { gone: known, ..Compared::default() };
         self.each(earlier.partition, true, |is_complete, items| {
@@ -276,7 +276,7 @@ impl Copying<'_> {
         let (mut part, mut file, mut read) = (same, None, 0);
         match is_complete {
             true => gone.keys().try_for_each(|key| self.file(&mut file, &part)?.deleted(key))?,
-            // What an incomplete page lacks may be there, and is kept.
+            // Keys absent from an incomplete page may still exist, so keep them.
             false => part.keys += gone.len() as u64,
         }
         for keys in changed.chunks(GET_KEYS) {
@@ -311,7 +311,8 @@ impl Copying<'_> {
         reply.await.map(|reply| reply.outcomes)
     }
 
-    /// What a key holds. One that could not be read is told of.
+    /// Returns the reply for a key. If the key could not be read, reports the error and marks the
+    /// backup incomplete.
     fn found(&self, key: &Bytes, outcome: GetOutcome) -> Option<GetReply> {
         let detail = match outcome.outcome {
             Some(get_outcome::Outcome::Found(reply)) => return Some(reply),
@@ -326,12 +327,12 @@ impl Copying<'_> {
     }
 }
 
-/// A partition held against an earlier backup.
+/// The differences between a partition and its copy in an earlier backup.
 struct Compared {
-    /// Keys of the earlier backup that were not met yet.
+    /// Keys in the earlier backup that the scan has not returned yet.
     gone: HashMap<Bytes, Mark>,
     changed: Vec<Bytes>,
-    /// Counts those that are as they were.
+    /// Totals for the unchanged keys.
     same: Part,
     is_complete: bool,
 }
@@ -359,10 +360,10 @@ impl Compared {
     }
 }
 
-/// A file of an earlier backup, for this one too.
+/// Hard-links or copies a file from an earlier backup into the new one.
 fn share(from: &Path, to: &Path, file: &Stored) -> Result<(), Failure> {
     let (from, to) = (from.join(&file.name), to.join(&file.name));
-    // Some file systems have no hard links.
+    // Some file systems do not support hard links.
     let shared = fs::hard_link(&from, &to).or_else(|_| {
         let mut copy = create_file(&to)?;
         io::copy(&mut File::open(&from)?, &mut copy)?;

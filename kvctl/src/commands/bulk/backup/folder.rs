@@ -15,18 +15,18 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use tempfile::TempDir;
 
-/// How a backup is called until it is done.
+/// Name prefix of a backup directory that is still being written.
 const UNFINISHED: &str = ".unfinished-";
 
 const LOCK: &str = ".lock";
 
-/// A backup.
+/// A backup on disk, with its parsed manifest.
 #[derive(Debug)]
 pub(super) struct Found {
     pub id: String,
     pub path: PathBuf,
     pub manifest: Manifest,
-    /// The copy of the manifest that was not used, if it is damaged.
+    /// The unused copy of the manifest, if that copy is corrupt.
     pub damaged_manifest: Option<Damaged>,
 }
 
@@ -39,7 +39,7 @@ impl Found {
     pub(super) fn warn_of_damaged_manifest(&self, settings: &Settings) {
         if let Some(Damaged { file, problem }) = &self.damaged_manifest {
             let path = self.path.join(file);
-            note(settings, &format!("warning: ignoring damaged {}: {problem}", path.display()));
+            note(settings, &format!("warning: ignoring corrupt {}: {problem}", path.display()));
         }
     }
 
@@ -50,7 +50,7 @@ impl Found {
         }
         self.manifest.keyspaces.retain(|kept| kept.policy.name == settings.keyspace);
         if self.manifest.keyspaces.is_empty() {
-            let what = format!("backup {} has no keyspace {}", self.id, settings.keyspace);
+            let what = format!("backup {} does not contain keyspace {}", self.id, settings.keyspace);
             return Err(
                 Failure::new(Exit::NotFound, "KEYSPACE_UNKNOWN", what).state("nothing was changed")
             );
@@ -62,7 +62,7 @@ impl Found {
         Ok(self)
     }
 
-    /// The error for an incomplete backup, unless the user has accepted that with `--force`.
+    /// Fails if the backup is incomplete, unless the user has accepted that with `--force`.
     pub(super) fn check_complete(&self, which: &Which, exit: Exit) -> Result<(), Failure> {
         let Manifest { complete, missing, cluster, .. } = &self.manifest;
         if *complete || which.force == Some(BackupCheck::Incomplete) {
@@ -83,14 +83,15 @@ impl Found {
     }
 }
 
-/// A directory of backups that nobody else writes to meanwhile.
+/// A directory of backups, locked against concurrent writers.
 pub(super) struct Folder {
     path: PathBuf,
     _lock: File,
 }
 
 impl Folder {
-    /// Makes it if it is not there. What a backup left that was killed is removed.
+    /// Opens and locks the directory, creating it if necessary. Removes unfinished backups left by
+    /// killed processes.
     pub(super) fn open(path: &Path) -> Result<Self, Failure> {
         let failed = |error: io::Error| Failure::file(path, &error);
         DirBuilder::new().recursive(true).mode(DIRECTORY_MODE).create(path).map_err(failed)?;
@@ -101,10 +102,10 @@ impl Folder {
             Err(TryLockError::WouldBlock) => {
                 let what = format!("{} is in use", path.display());
                 return Err(Failure::new(Exit::Refused, "BACKUP_UNDER_WAY", what)
-                    .why("somebody is making a backup there")
+                    .why("another process is creating a backup in this directory")
                     .state("nothing was changed"));
             }
-            // Some file systems have no locks.
+            // Some file systems do not support locks.
             Err(TryLockError::Error(error)) if error.kind() == ErrorKind::Unsupported => {}
             Err(TryLockError::Error(error)) => return Err(failed(error)),
         }
@@ -117,7 +118,7 @@ impl Folder {
         Ok(Self { path: path.to_owned(), _lock: lock })
     }
 
-    /// The newest backup of a cluster. Those that cannot be read are no use.
+    /// Returns the newest backup of a cluster, skipping unreadable backups.
     pub(super) fn newest(&self, cluster_id: &str) -> Result<Option<Found>, Failure> {
         for id in ids(&self.path)?.into_iter().rev() {
             let path = self.path.join(&id);
@@ -130,7 +131,8 @@ impl Folder {
         Ok(None)
     }
 
-    /// A directory for a new backup. It is gone again unless it is finished.
+    /// Creates a temporary directory for a new backup. It is removed on drop unless the backup is
+    /// finished.
     pub(super) fn begin(&self) -> Result<TempDir, Failure> {
         let made = tempfile::Builder::new()
             .prefix(UNFINISHED)
@@ -139,7 +141,8 @@ impl Folder {
         made.map_err(|error| Failure::file(&self.path, &error))
     }
 
-    /// Puts the manifest in and gives the backup its name. All of it is on the disk then.
+    /// Writes the manifest and renames the backup to its final name. The backup is durable when
+    /// this returns.
     pub(super) fn finish(&self, new: TempDir, manifest: Manifest) -> Result<Found, Failure> {
         let failed = |error: io::Error| Failure::file(&self.path, &error);
         let text = crate::output::pretty(&manifest)?;
@@ -151,13 +154,14 @@ impl Folder {
         let id = id(manifest.made_at_ms);
         let path = self.path.join(&id);
         fs::rename(new.path(), &path).map_err(failed)?;
-        // It is called otherwise now.
+        // The directory has been renamed, so disable its cleanup.
         let _ = new.keep();
         File::open(&self.path).and_then(|folder| folder.sync_all()).map_err(failed)?;
         Ok(Found { id, path, manifest, damaged_manifest: None })
     }
 
-    /// When a backup that begins now is made: later than every other, whatever the clock says.
+    /// Returns the timestamp for a new backup, which is later than all existing backups even if the
+    /// clock has gone back.
     pub(super) fn now_ms(&self) -> Result<u64, Failure> {
         let mut now_ms = now_ms();
         if let Some(last) = ids(&self.path)?.last() {
@@ -168,13 +172,14 @@ impl Folder {
     }
 }
 
-/// Colons are no part of file names everywhere.
+/// Returns the backup name for a timestamp. Colons are removed because some file systems do not
+/// allow them.
 fn id(made_at_ms: u64) -> String {
     rfc3339(made_at_ms).replace(':', "")
 }
 
-/// Whether a directory is a backup. One that has lost its manifest is recognized by its name, so
-/// that a restore does not fall back to an older backup unnoticed.
+/// Returns whether a directory is a backup. A backup that has lost its manifest is recognized by
+/// its name, so that a restore does not silently fall back to an older backup.
 fn is_backup(path: &Path) -> bool {
     let shape = |name: &str| name.replace(|c: char| c.is_ascii_digit(), "0");
     let name = path.file_name().unwrap_or_default().to_string_lossy();
@@ -182,7 +187,7 @@ fn is_backup(path: &Path) -> bool {
         || (path.is_dir() && shape(&name) == shape(&id(0)))
 }
 
-/// The backups there are, the newest last.
+/// Returns the names of all backups in a directory, oldest first.
 fn ids(folder: &Path) -> Result<Vec<String>, Failure> {
     let failed = |error: io::Error| Failure::file(folder, &error);
     let mut ids = Vec::new();
@@ -197,13 +202,13 @@ fn ids(folder: &Path) -> Result<Vec<String>, Failure> {
     Ok(ids)
 }
 
-/// All backups in a directory, the newest last, each with the result of reading its manifest.
+/// Returns all backups in a directory, oldest first, each with the result of reading its manifest.
 pub(super) fn all(folder: &Path) -> Result<Vec<Result<Found, Failure>>, Failure> {
     let read = |id: String| Found::read(id.clone(), folder.join(id));
     Ok(ids(folder)?.into_iter().map(read).collect())
 }
 
-/// The backup that is meant: one of a directory, or the directory itself.
+/// Returns the selected backup, which is either inside the given directory or the directory itself.
 pub(super) fn find(Which { dir, backup, .. }: &Which) -> Result<Found, Failure> {
     if backup.is_none() && is_backup(dir) {
         let id = dir.file_name().unwrap_or(dir.as_os_str()).to_string_lossy().into_owned();
@@ -215,8 +220,8 @@ pub(super) fn find(Which { dir, backup, .. }: &Which) -> Result<Found, Failure> 
     }
     let Some(id) = ids.pop() else {
         let what = match backup {
-            Some(wanted) => format!("{} has no backup {wanted}", dir.display()),
-            None => format!("{} has no backup", dir.display()),
+            Some(wanted) => format!("{} does not contain backup {wanted}", dir.display()),
+            None => format!("{} contains no backups", dir.display()),
         };
         let list = format!("kvctl backup list {}", quoted(&dir.to_string_lossy()));
         return Err(Failure::new(Exit::NotFound, "BACKUP_UNKNOWN", what).advice(list));
@@ -244,10 +249,10 @@ mod tests {
         let first = folder.finish(folder.begin().unwrap(), manifest(1_795_442_527_250)).unwrap();
         assert_eq!(first.id, "2026-11-23T140207.250Z");
         let second = folder.finish(folder.begin().unwrap(), manifest(1_795_442_527_251)).unwrap();
-        assert!(Folder::open(dir.path()).is_err(), "one at a time");
+        assert!(Folder::open(dir.path()).is_err(), "the directory must be locked");
 
         assert_eq!(folder.newest("c1").unwrap().unwrap().id, second.id);
-        assert!(folder.newest("c2").unwrap().is_none(), "that is another cluster");
+        assert!(folder.newest("c2").unwrap().is_none(), "backups of other clusters must be ignored");
         assert_eq!(all(dir.path()).unwrap().len(), 2);
         assert_eq!(find(&which(dir.path(), None)).unwrap().id, second.id);
         assert_eq!(find(&which(dir.path(), Some(&first.id))).unwrap().path, first.path);
@@ -255,6 +260,6 @@ mod tests {
         assert!(killed.exists());
         drop(folder);
         drop(Folder::open(dir.path()).unwrap());
-        assert!(!killed.exists(), "what was left is removed by the next");
+        assert!(!killed.exists(), "the next open must remove the unfinished backup");
     }
 }

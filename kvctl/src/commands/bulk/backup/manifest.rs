@@ -14,17 +14,18 @@ use std::path::Path;
 
 pub(super) const NAME: &str = "manifest.json";
 
-/// An identical copy, because no keyspace can be restored without a manifest.
+/// File name of the manifest's second copy, which exists because nothing can be restored without a
+/// manifest.
 pub(super) const COPY_NAME: &str = "manifest.copy.json";
 
-/// Rises when an older kvctl would misread what a newer one wrote.
+/// Backup format version. Increment it when an older kvctl would misread new backups.
 const FORMAT: u32 = 1;
 
 /// Backups contain every value, so only their owner may read them.
 pub(super) const FILE_MODE: u32 = 0o600;
 pub(super) const DIRECTORY_MODE: u32 = 0o700;
 
-/// Read at a time.
+/// Size of the read buffer in bytes.
 const READ_BYTES: usize = 64 * 1024;
 
 #[derive(Clone, Debug, Deserialize, PartialEq, Eq, Serialize)]
@@ -32,26 +33,27 @@ pub(super) struct Manifest {
     pub format: u32,
     pub cluster: String,
     pub cluster_id: String,
-    /// Unix milliseconds.
+    /// Creation time in Unix milliseconds.
     pub made_at_ms: u64,
-    /// Whether every part was read from enough replicas.
+    /// Whether all data was read from enough replicas.
     pub complete: bool,
-    /// Nodes that some part had to do without.
+    /// Nodes that were unavailable while some of the data was read.
     pub missing: Vec<String>,
     pub keyspaces: Vec<Kept>,
 }
 
-/// A keyspace.
+/// The manifest entry for one keyspace.
 #[derive(Clone, Debug, Deserialize, PartialEq, Eq, Serialize)]
 pub(super) struct Kept {
     pub policy: Policy,
-    /// Whether the whole keyspace was read. If absent, only the flag of the whole backup is known.
+    /// Whether the whole keyspace was read. If absent, only the backup-level `complete` flag is
+    /// known.
     pub complete: Option<bool>,
-    /// Those that have keys.
+    /// The non-empty partitions.
     pub partitions: Vec<Part>,
 }
 
-/// What a keyspace was made with.
+/// The settings of a backed-up keyspace.
 #[derive(Clone, Debug, Deserialize, PartialEq, Eq, Serialize)]
 pub(super) struct Policy {
     pub name: String,
@@ -67,17 +69,18 @@ pub(super) struct Policy {
     pub group_by: String,
 }
 
-/// The keys of a partition.
+/// The manifest entry for one partition.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Eq, Serialize)]
 pub(super) struct Part {
     pub partition: u32,
     pub keys: u64,
     pub value_bytes: u64,
-    /// The first has all keys, each later one what has changed since the one before.
+    /// The partition's data files. The first contains all keys, and each later file contains the
+    /// changes since the previous one.
     pub files: Vec<Stored>,
 }
 
-/// A file, beside the manifest.
+/// A data file in the backup directory.
 #[derive(Clone, Debug, Deserialize, PartialEq, Eq, Serialize)]
 pub(super) struct Stored {
     pub name: String,
@@ -85,7 +88,7 @@ pub(super) struct Stored {
     pub sha256: String,
 }
 
-/// A file that is not as it was written.
+/// A backup file that failed verification.
 #[derive(Clone, Debug, JsonSchema, Serialize)]
 pub(super) struct Damaged {
     pub file: String,
@@ -123,7 +126,7 @@ impl Manifest {
             (Ok(manifest), Err(problem)) => Ok((manifest, damaged(COPY_NAME, problem))),
             (Err(problem), Ok(copy)) => Ok((copy, damaged(NAME, problem))),
             (Err(problem), Err(_)) => {
-                let what = format!("{} cannot be used", backup.join(NAME).display());
+                let what = format!("cannot use backup manifest {}", backup.join(NAME).display());
                 Err(Failure::new(Exit::No, "BACKUP_DAMAGED", what)
                     .why(problem)
                     .advice("choose another backup with --backup"))
@@ -139,13 +142,13 @@ impl Manifest {
         let text = |error: serde_json::Error| error.to_string();
         let Head { format } = serde_json::from_slice(bytes).map_err(text)?;
         if format > FORMAT {
-            return Err(format!("a newer kvctl wrote it, in format {format}"));
+            return Err(format!("unsupported backup format {format}, written by a newer kvctl version"));
         }
         let manifest: Self = serde_json::from_slice(bytes).map_err(text)?;
-        // They are opened: none may lead out of the directory.
+        // The listed files will be opened, so reject names that escape the backup directory.
         let is_plain = |name: &str| Path::new(name).file_name().is_some_and(|it| it == name);
         if let Some(file) = manifest.files().find(|file| !is_plain(&file.name)) {
-            return Err(format!("it names a file elsewhere: {}", file.name));
+            return Err(format!("the manifest refers to a file outside the backup directory: {}", file.name));
         }
         Ok(manifest)
     }
@@ -165,7 +168,7 @@ pub(super) fn create_file(path: &Path) -> io::Result<File> {
 }
 
 impl Stored {
-    /// Whether it is still what was written; if not, what is wrong.
+    /// Verifies the file's size and checksum. The error describes the mismatch.
     pub(super) fn check(&self, backup: &Path) -> Result<(), String> {
         let (mut hasher, mut bytes) = (Sha256::new(), 0);
         let file = File::open(backup.join(&self.name)).map_err(|error| error.to_string())?;
@@ -181,11 +184,11 @@ impl Stored {
             file.consume(length);
         }
         if bytes != self.bytes {
-            return Err(format!("has {bytes} bytes, {} were written", self.bytes));
+            return Err(format!("size is {bytes} bytes, expected {}", self.bytes));
         }
         match hex(&hasher.finalize()) == self.sha256 {
             true => Ok(()),
-            false => Err("its checksum is wrong".to_owned()),
+            false => Err("checksum mismatch".to_owned()),
         }
     }
 }
@@ -217,15 +220,16 @@ impl Policy {
         }
     }
 
-    /// A keyspace like it, called `name`, in a cluster of so many nodes.
+    /// Returns a keyspace definition with these settings, named `name`, for a cluster of `nodes`
+    /// nodes.
     pub(super) fn made(&self, name: &str, nodes: u32) -> Result<Keyspace, Failure> {
         let unknown = |what: &str| {
-            let what = format!("keyspace {} has a setting that is not known: {what}", self.name);
+            let what = format!("keyspace {} has an unknown setting: {what}", self.name);
             Failure::new(Exit::Refused, "BACKUP_NEWER", what)
-                .why("a newer kvctl made the backup")
+                .why("the backup was created by a newer kvctl version")
                 .state("nothing was changed")
         };
-        // Fewer nodes hold fewer copies, and a majority of these answers.
+        // If there are fewer than N nodes, reduce N and use majority quorums.
         let (n, r, w) = match nodes.clamp(1, self.n) {
             n if n < self.n => (n, n / 2 + 1, n / 2 + 1),
             n => (n, self.r, self.w),

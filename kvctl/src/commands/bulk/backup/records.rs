@@ -18,7 +18,7 @@ use std::io::{self, BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use zstd::stream::{read, write};
 
-/// Quick, and a third smaller than base64.
+/// The zstd compression level. It is fast, and the output is a third smaller than plain base64.
 const LEVEL: i32 = 1;
 
 #[derive(Debug, Deserialize, Serialize)]
@@ -32,11 +32,12 @@ struct Line<'a> {
     expires_at_ms: Option<u64>,
 }
 
-/// Tells states of a key apart.
+/// A fingerprint that distinguishes the states of a key.
 pub(super) type Mark = [u8; 16];
 
-/// The mark of a key, from its context and each value's expiry time and checksum. The context alone
-/// is not enough, because neither a touch nor a partial reset of a counter changes it.
+/// Computes a key's fingerprint from its context and each value's expiry time and checksum. The
+/// context alone is not enough, because neither a touch nor a partial reset of a counter changes
+/// it.
 pub(super) fn mark(context: &[u8], values: impl IntoIterator<Item = (u64, u32)>) -> Mark {
     let mut values: Vec<(u64, u32)> = values.into_iter().collect();
     values.sort_unstable();
@@ -52,14 +53,14 @@ pub(super) fn mark(context: &[u8], values: impl IntoIterator<Item = (u64, u32)>)
     mark
 }
 
-/// A file that is written.
+/// A writer for one backup data file.
 pub(super) struct Writer {
     out: write::Encoder<'static, Hashed>,
     path: PathBuf,
     name: String,
 }
 
-/// A file, and the hash of what is in it.
+/// A file that tracks the size and hash of the bytes written to it.
 struct Hashed {
     file: File,
     bytes: u64,
@@ -80,7 +81,7 @@ impl Write for Hashed {
 }
 
 impl Writer {
-    /// Makes a file that is not there yet.
+    /// Creates a data file, which must not exist yet.
     pub(super) fn new(folder: &Path, name: String) -> Result<Self, Failure> {
         let path = folder.join(&name);
         let made = create_file(&path).and_then(|file| {
@@ -90,7 +91,7 @@ impl Writer {
         Ok(Self { out, path, name })
     }
 
-    /// What a key holds.
+    /// Writes a key's values.
     pub(super) fn key(
         &mut self,
         key: &[u8],
@@ -108,7 +109,7 @@ impl Writer {
         })
     }
 
-    /// That a key was deleted.
+    /// Records that a key was deleted.
     pub(super) fn deleted(&mut self, key: &[u8]) -> Result<(), Failure> {
         let key_b64 = &base64(key);
         self.line(&Line { key_b64, value_b64: None, context: None, expires_at_ms: None })
@@ -120,7 +121,7 @@ impl Writer {
         written.map_err(|error| Failure::file(&self.path, &error))
     }
 
-    /// Ends it. It is on the disk then.
+    /// Finishes the file and syncs it to disk.
     pub(super) fn finish(self) -> Result<Stored, Failure> {
         let finished = self.out.finish().and_then(|done| done.file.sync_all().map(|()| done));
         let done = finished.map_err(|error| Failure::file(&self.path, &error))?;
@@ -129,21 +130,21 @@ impl Writer {
     }
 }
 
-/// A key as a file has it; without values it was deleted.
+/// A key as recorded in a data file. A record without values marks a deletion.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Key {
     key: Bytes,
     values: Vec<Bytes>,
     context: Bytes,
-    /// Of each value; 0: never.
+    /// The expiry time of each value, where 0 means no expiry.
     expiries: Vec<u64>,
 }
 
-/// The keys of a file.
+/// An iterator over the keys of a data file.
 struct Keys {
     lines: BufReader<read::Decoder<'static, BufReader<File>>>,
     path: PathBuf,
-    /// Read to see whether it belongs to the one before.
+    /// A lookahead record, read to check whether it belongs to the previous key.
     ahead: Option<Key>,
 }
 
@@ -188,7 +189,7 @@ fn parsed(text: &str) -> Result<Key, String> {
 }
 
 pub(super) fn damaged(path: &Path) -> Failure {
-    let what = format!("{} is damaged", path.display());
+    let what = format!("{} is corrupt", path.display());
     Failure::new(Exit::No, "BACKUP_DAMAGED", what)
 }
 
@@ -216,7 +217,7 @@ impl Iterator for Keys {
     }
 }
 
-/// What is known of each key of a partition, if all its files are sound.
+/// Returns the fingerprint of every key in a partition. Fails if any of its files is corrupt.
 pub(super) fn marks(backup: &Path, files: &[Stored]) -> Result<HashMap<Bytes, Mark>, Failure> {
     let mut marks = HashMap::new();
     for file in files {
@@ -234,14 +235,15 @@ pub(super) fn marks(backup: &Path, files: &[Stored]) -> Result<HashMap<Bytes, Ma
     Ok(marks)
 }
 
-/// What the keys of a keyspace held, for `load`: each as the last file has it.
+/// An iterator that yields a backed-up keyspace's keys to `load`, taking each key from the newest
+/// file that has it.
 pub(super) struct Items {
     backup: PathBuf,
     parts: std::vec::IntoIter<Part>,
-    /// Of the partition that is read, those that are left, the oldest first.
+    /// The unread files of the current partition, oldest first.
     files: Vec<Stored>,
     keys: Option<Keys>,
-    /// What newer files say; not kept where there is no older one.
+    /// Keys already found in newer files. Keys from the oldest file are not recorded.
     seen: HashSet<Bytes>,
 }
 
@@ -334,7 +336,7 @@ mod tests {
             let mut found = Vec::new();
             for item in Items::new(folder.path().to_owned(), vec![part, other]) {
                 let Item { key, values: Values::Here(values), .. } = item.unwrap() else {
-                    panic!("a value that is not here");
+                    panic!("expected an in-memory value");
                 };
                 found.push((key[0], values));
             }

@@ -20,14 +20,14 @@ use proto::format::hex;
 use proto::v1::{ClusterView, Keyspace};
 use std::time::Duration;
 
-/// Keys under way at a time.
+/// Maximum number of keys in flight.
 pub(super) const PARALLEL: usize = 1024;
 
 /// A keyspace to be restored.
 struct Restored {
     kept: Kept,
     into: String,
-    /// It is not there, and is made so.
+    /// The keyspace to create, if the destination does not exist.
     made: Option<Keyspace>,
 }
 
@@ -39,8 +39,8 @@ pub(super) async fn run(
     how: How,
 ) -> Result<Exit, Failure> {
     if into.is_some() && !settings.keyspace_typed {
-        return Err(Failure::usage("--into takes what is in one keyspace")
-            .why("--keyspace says in which")
+        return Err(Failure::usage("--into requires --keyspace")
+            .why("--keyspace selects which keyspace of the backup to restore")
             .state("nothing was changed"));
     }
     let found = folder::find(&which)?.select(settings)?;
@@ -80,7 +80,7 @@ pub(super) async fn run(
     let question = Question {
         what: format!("restoring backup {}", found.id),
         details: Vec::new(),
-        ask: "Restore it?".to_owned(),
+        ask: "Restore this backup?".to_owned(),
     };
     confirm(settings, question).await?;
 
@@ -100,7 +100,8 @@ pub(super) async fn run(
     Ok(Exit::of_many(done, &exits))
 }
 
-/// Identifies the backup, its cluster and the destination. Cluster names need not be unique.
+/// Returns a line that identifies the backup, its cluster and the destination cluster. It includes
+/// IDs because cluster names need not be unique.
 fn source(Found { id, manifest, .. }: &Found, view: &ClusterView) -> String {
     let age = duration::format(Duration::from_millis(now_ms().saturating_sub(manifest.made_at_ms)));
     let from = format!("cluster {} ({})", manifest.cluster, manifest.cluster_id);
@@ -118,19 +119,20 @@ fn details(found: &Found, restored: &[Restored], on_conflict: OnConflict) -> Vec
         details.push(match made {
             Some(Keyspace { n, r, w, .. }) => {
                 let mode = made.as_ref().map_or("", |keyspace| mode_name(keyspace.mode()));
-                format!("  {keys} keys into keyspace {into}, which is made: N{n} R{r} W{w} {mode}")
+                format!("  {keys} keys into keyspace {into}, which will be created: N{n} R{r} W{w} \
+                     {mode}")
             }
             None => format!("  {keys} keys into keyspace {into}"),
         });
     }
     if restored.iter().any(|restored| restored.made.is_none()) {
         let written = match on_conflict {
-            OnConflict::Replace => "get the values they had then",
-            OnConflict::Sibling => "get those they had then as siblings",
-            OnConflict::Skip => "stay as they are",
+            OnConflict::Replace => "revert to their backed-up values",
+            OnConflict::Sibling => "get their backed-up values as siblings",
+            OnConflict::Skip => "keep their current values",
         };
-        details.push(format!("  keys written since {written}"));
-        details.push("  keys deleted since come back".to_owned());
+        details.push(format!("  keys written since the backup {written}"));
+        details.push("  keys deleted since the backup are restored".to_owned());
     }
     details
 }

@@ -7,29 +7,29 @@ use proto::v1::{ClusterView, Histogram};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-/// Partitions at a time, at most.
+/// Maximum number of partitions read concurrently.
 const PARALLEL_MAX: usize = 8;
 
-/// How often it looks how long requests take.
+/// Interval between latency samples.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// Of fewer requests between two looks nothing is concluded.
+/// Minimum number of requests between two samples for the latency to be meaningful.
 const REQUESTS_MIN: u64 = 50;
 
-/// With one partition at a time and requests still slow it rests so many times as long as it works.
+/// Ratio of pause time to work time when requests are still slow at one partition at a time.
 const REST: u32 = 3;
 
-/// How hard one backup works.
+/// The concurrency limit of one backup.
 #[derive(Debug)]
 pub(super) struct Throttle {
-    /// How many partitions are read at a time; 0: one, with rests.
+    /// Number of partitions to read concurrently. 0 means one partition, with pauses.
     parallel: AtomicUsize,
-    /// What requests took before it began, the 99th percentile; 0: there were none.
+    /// The p99 request latency before the backup started, or 0 if there were no requests.
     before_us: u64,
 }
 
 impl Throttle {
-    /// Begins gently, unless nobody asks for anything.
+    /// Creates a throttle that starts with one partition, or at full speed if the cluster is idle.
     pub(super) fn new(view: &ClusterView) -> Self {
         let hot = view.nodes.iter().filter_map(|node| node.stats.as_ref()?.hot.as_ref());
         let is_idle = hot.map(|hot| hot.requests_per_second).sum::<f64>() < REQUESTS_MIN as f64;
@@ -43,7 +43,7 @@ impl Throttle {
         self.parallel.load(Ordering::Relaxed).max(1)
     }
 
-    /// How long to rest after a page that took so long.
+    /// Returns how long to pause after a page whose read took `took`.
     pub(super) fn rest(&self, took: Duration) -> Duration {
         match self.parallel.load(Ordering::Relaxed) {
             0 => took * REST,
@@ -51,11 +51,12 @@ impl Throttle {
         }
     }
 
-    /// Adapts it to how long requests take, for ever.
+    /// Continuously adjusts the concurrency to the request latency. Never returns.
     pub(super) async fn adapt<T>(&self, connection: &Connection) -> T {
         let (mut before, mut felt) = (None, Felt { recent_us: 0, least_us: self.before_us });
         loop {
-            // Who cannot be asked now is asked again: copying tells if it goes on.
+            // Ignore errors and retry at the next sample. The copy itself reports a lasting
+            // failure.
             if let Ok(view) = connection.view().await {
                 let now = latencies(&view);
                 if let Some(before) = before.replace(now) {
@@ -69,16 +70,16 @@ impl Throttle {
     }
 }
 
-/// What is known of how long requests take.
+/// The controller's estimate of the request latency.
 #[derive(Debug, Default)]
 struct Felt {
-    /// The 99th percentile, smoothed, and the least that has been.
+    /// The smoothed p99 latency. `least_us` is the lowest value it has had.
     recent_us: u64,
     least_us: u64,
 }
 
 impl Felt {
-    /// How many partitions to read at a time, after so many, where requests took as these did.
+    /// Returns the new concurrency, given the current one and the latest latency histogram.
     fn next(&mut self, parallel: usize, took: [u64; BUCKETS]) -> usize {
         if took.iter().sum::<u64>() < REQUESTS_MIN {
             return PARALLEL_MAX;
@@ -99,7 +100,7 @@ impl Felt {
     }
 }
 
-/// Of all requests of clients so far, how many took how long.
+/// Returns the cumulative latency histogram of all client requests.
 fn latencies(view: &ClusterView) -> [u64; BUCKETS] {
     let mut all = [0; BUCKETS];
     let stats = view.nodes.iter().filter_map(|node| node.stats.as_ref());
@@ -110,7 +111,8 @@ fn latencies(view: &ClusterView) -> [u64; BUCKETS] {
     all
 }
 
-/// Those that came between two looks. A node that was started anew begins anew to count.
+/// Returns the histogram of the requests between two samples. Saturates because a restarted node
+/// resets its counts.
 fn since(before: &[u64; BUCKETS], now: &[u64; BUCKETS]) -> [u64; BUCKETS] {
     std::array::from_fn(|at| now[at].saturating_sub(before[at]))
 }
@@ -127,7 +129,7 @@ mod tests {
             took
         };
         let (mut felt, mut parallel) = (Felt::default(), 1);
-        assert_eq!(felt.next(parallel, took(0, 0)), PARALLEL_MAX, "nobody asks for anything");
+        assert_eq!(felt.next(parallel, took(0, 0)), PARALLEL_MAX, "an idle cluster allows full speed");
         let mut hear = |bucket, times| {
             for _ in 0..times {
                 parallel = felt.next(parallel, took(bucket, 1000));

@@ -12,7 +12,7 @@ use proto::format::size;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-/// What came of it, as scripts read it.
+/// The result of verifying a backup, in JSON output.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct Verified {
     backup: String,
@@ -32,12 +32,12 @@ pub(super) async fn run(settings: &Settings, which: Which) -> Result<Exit, Failu
     let text = match damaged.len() {
         0 if found.damaged_manifest.is_some() => {
             format!(
-                "{}: one copy of the manifest is damaged; all {files} data files are intact",
+                "{}: one copy of the manifest is corrupt; all {files} data files are intact",
                 found.id
             )
         }
-        0 => format!("{}: {files} files, {}, all as they were written", found.id, size(bytes)),
-        bad => format!("{}: {bad} of {files} files are damaged", found.id),
+        0 => format!("{}: {files} files, {}, all intact", found.id, size(bytes)),
+        bad => format!("{}: {bad} of {files} files are corrupt", found.id),
     };
     damaged.extend(found.damaged_manifest);
     let mut table = Table::new(&["FILE", "PROBLEM"]);
@@ -61,7 +61,7 @@ pub(super) async fn run(settings: &Settings, which: Which) -> Result<Exit, Failu
     accepted.map(|()| exit)
 }
 
-/// Reads every file of a backup.
+/// Verifies every data file of a backup. Returns the backup and its corrupt files.
 pub(super) async fn checked(found: Found) -> Result<(Found, Vec<Damaged>), Failure> {
     let check = move || {
         let damaged = found.manifest.files().filter_map(|file| {

@@ -14,7 +14,7 @@ use futures_util::{TryStreamExt, stream::iter};
 use proto::format::counted;
 use proto::v1::DeleteRequest;
 
-/// Keys a page, and deletes under way at a time.
+/// Number of keys per scan page.
 const PAGE: u32 = 1024;
 const PARALLEL: usize = 32;
 
@@ -37,7 +37,7 @@ pub(super) async fn run(settings: &Settings, connection: &Connection) -> Result<
         cursor = page.next;
     }
     drop(live);
-    note(settings, &format!("deleted {} of {PREFIX}", counted(deleted, "key")));
+    note(settings, &format!("deleted {} under {PREFIX}", counted(deleted, "key")));
     Ok(Exit::Ok)
 }
 
@@ -46,7 +46,8 @@ async fn delete(settings: &Settings, connection: &Connection, key: Bytes) -> Res
     send(settings, connection, delete).await.map(drop)
 }
 
-/// Pages are in the order of the ring, and what follows one begins with its place there.
+/// Estimates the percentage scanned. Pages are in ring order, and a cursor starts with its ring
+/// position.
 fn progress(next: &[u8]) -> u64 {
     next.first().map_or(100, |first| u64::from(*first) * 100 / 256)
 }

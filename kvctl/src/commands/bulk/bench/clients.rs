@@ -18,45 +18,46 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Connections made at a time: a node closes some where too many begin at once.
+/// Maximum number of concurrent connection attempts. A node closes some connections if too many
+/// open at once.
 const CONNECTING_MAX: usize = 8;
 
-/// A client whose request failed waits so long before the next, as one should.
+/// Back-off after a failed request.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// What is not measured is tried for so long: keys that have to be there, and to go.
+/// Time limit for retrying an unmeasured request, such as one that loads or deletes a key.
 const PERSISTENCE: Duration = Duration::from_secs(30);
 
-/// What clients have in common.
+/// State shared by all clients of a run.
 pub(super) struct Run {
     pub options: RequestOptions,
-    /// The same by the keyspace's R and W: for what is not measured.
+    /// Request options with the keyspace's own R and W, used for unmeasured requests.
     pub usual: RequestOptions,
     pub workload: Workload,
     pub ledger: Ledger,
     pub stats: Stats,
     pub verify: bool,
-    /// Keys that did not hold what they should when all was over.
+    /// Keys that had an unexpected value during the final verification.
     pub doubtful: Mutex<Vec<(u64, Fault)>>,
-    /// The nodes that are asked, and where.
+    /// Names of the target nodes, in the same order as `addresses`.
     pub nodes: Vec<String>,
     pub addresses: Vec<String>,
     pub dial: Dial,
     pub connect_timeout: Duration,
-    /// Over HTTP, by this.
+    /// The HTTP connection settings, if the run uses HTTP.
     pub http: Option<http::Dial>,
 }
 
-/// One of them.
+/// One benchmark client.
 pub(super) struct Client {
     run: Arc<Run>,
     number: usize,
-    /// The node that it asks.
+    /// Index of the node that this client sends requests to.
     node: usize,
     transport: Transport,
 }
 
-/// What is done with every key.
+/// An unmeasured task that is applied to every key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Chore {
     Load,
@@ -65,7 +66,7 @@ pub(super) enum Chore {
 }
 
 impl Run {
-    /// Connects clients, to one node after the other.
+    /// Connects the clients, assigning them to nodes round-robin.
     pub(super) async fn connect(self: &Arc<Self>, clients: usize) -> Result<Vec<Client>, Failure> {
         let connecting = (0..clients).map(|number| Client::connect(Arc::clone(self), number));
         let connected: Vec<_> = iter(connecting).buffer_unordered(CONNECTING_MAX).collect().await;
@@ -87,7 +88,7 @@ impl Run {
 impl Client {
     async fn connect(run: Arc<Run>, number: usize) -> Result<Self, Failure> {
         let nodes = run.addresses.len();
-        let mut failure = lost("there is no node");
+        let mut failure = lost("no node to connect to");
         for node in (0..nodes).map(|more| (number + more) % nodes) {
             match run.transport(node).await {
                 Ok(transport) => return Ok(Self { run, number, node, transport }),
@@ -97,7 +98,8 @@ impl Client {
         Err(failure)
     }
 
-    /// Asks as the workload has it until the time is up, and counts what was due after `warm_up`.
+    /// Sends the workload's requests until the schedule ends, and records those due at or after
+    /// `counted_from`.
     pub(super) async fn measure(mut self, schedule: Arc<Schedule>, counted_from: Instant) -> Self {
         let mut rng = Rng::new(self.run.options.records.run as u64 ^ (self.number as u64) << 32);
         while let Some(due) = schedule.next().await {
@@ -127,7 +129,7 @@ impl Client {
         if operation == Operation::Get {
             return self.read(key).await.map(|(_, seen)| seen);
         }
-        // Two writers of a key at once leave it open which of them was last.
+        // With two concurrent writers, the last value of a key would be ambiguous.
         let key = if run.verify { run.ledger.take(key) } else { key };
         let outcome = async {
             let (context, seen) = match operation {
@@ -157,14 +159,15 @@ impl Client {
             return Err(Failure::new(
                 Exit::NotFound,
                 "NOT_FOUND",
-                "a key that was put is not there",
+                "an acknowledged key was not found",
             ));
         }
         let seen = Seen { siblings: held.values.len() > 1, fault };
         Ok((held, seen))
     }
 
-    /// Goes to another node, as applications do, if this one does not answer.
+    /// Backs off after a failure, and switches to another node if this one is unresponsive, as an
+    /// application would.
     async fn recover(&mut self, failure: &Failure) {
         tokio::time::sleep(PAUSE).await;
         if matches!(failure.exit, Exit::Unreachable | Exit::TimedOut) {
@@ -176,7 +179,7 @@ impl Client {
         }
     }
 
-    /// Does something with every key that is left to `next`.
+    /// Runs `chore` on keys claimed from the shared counter `next` until none remain.
     pub(super) async fn work(
         mut self,
         chore: Chore,
@@ -199,7 +202,7 @@ impl Client {
         }
     }
 
-    /// Looks at a key that was doubtful.
+    /// Rechecks a key that had an unexpected value.
     pub(super) async fn look_again(&mut self, key: u64) -> Result<(), Failure> {
         self.one(Chore::Check, key).await
     }
@@ -213,7 +216,7 @@ impl Client {
                 run.ledger.acknowledge(key, put);
                 Ok(())
             }
-            // A delete leaves a tombstone, also where nothing was.
+            // Skip unwritten keys, because deleting them would still create tombstones.
             Chore::Delete if !run.ledger.is_tried(key) => Ok(()),
             Chore::Delete => self.transport.delete(&run.usual, run.usual.records.key(key)).await,
             Chore::Check => {
@@ -229,7 +232,7 @@ impl Client {
     }
 }
 
-/// What a request showed besides its answer.
+/// Observations from one request: whether it found siblings, and any verification fault.
 #[derive(Clone, Copy, Debug, Default)]
 struct Seen {
     siblings: bool,
@@ -244,7 +247,7 @@ impl Run {
     }
 }
 
-/// Has every client do something, and waits for all of them.
+/// Runs `work` on every client concurrently and waits for all of them.
 pub(super) async fn together<T, R>(clients: Vec<Client>, work: impl Fn(Client) -> R) -> Vec<T>
 where
     T: Send + 'static,
@@ -253,7 +256,7 @@ where
     let at_work: Vec<_> = clients.into_iter().map(|client| tokio::spawn(work(client))).collect();
     let mut done = Vec::new();
     for client in at_work {
-        // One that broke down has nothing more to say.
+        // A task that panicked has no result.
         done.extend(client.await);
     }
     done

@@ -2,13 +2,14 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::SeqCst};
 
-/// Keys that a mix may add to those that were there at first; after that it writes old ones again.
+/// Maximum number of keys that a workload may add to the initial set. After that, it overwrites
+/// existing keys.
 pub(super) const ADDED_MAX: u64 = 1_000_000;
 
-/// A row for each key of a run. Puts of one key are numbered from 1.
+/// The put history of every key in a run. The puts of a key are numbered from 1.
 pub(super) struct Ledger {
     keys: Vec<Row>,
-    /// Keys that were given out.
+    /// Number of keys allocated so far.
     given: AtomicU64,
 }
 
@@ -16,74 +17,76 @@ pub(super) struct Ledger {
 struct Row {
     tried: AtomicU32,
     acknowledged: AtomicU32,
-    /// Somebody writes it now.
+    /// Whether a client is currently writing the key.
     taken: AtomicBool,
 }
 
-/// What a get shows to be wrong.
+/// A consistency violation detected by a get.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fault {
-    /// A value that was acknowledged before is not there, nor one that was put later.
+    /// The get returned neither the last acknowledged value nor a later one.
     Old,
-    /// A value that nobody put there.
+    /// The get returned a value that no put wrote.
     Damaged,
 }
 
 impl Ledger {
-    /// `first` keys, and room for more.
+    /// Creates a ledger with `first` keys and capacity for `more` additional keys.
     pub(super) fn new(first: u64, more: u64) -> Self {
         let keys = (0..first + more).map(|_| Row::default()).collect();
         Self { keys, given: AtomicU64::new(first) }
     }
 
-    /// Keys that there are, or that are on their way.
+    /// Returns the number of allocated keys, including those whose first put is in flight.
     pub(super) fn given(&self) -> u64 {
         self.given.load(SeqCst).min(self.keys.len() as u64)
     }
 
-    /// The number of a new key, while there is room.
+    /// Allocates a new key, or returns `None` if the ledger is full.
     pub(super) fn add(&self) -> Option<u64> {
         let number = self.given.fetch_add(1, SeqCst);
         (number < self.keys.len() as u64).then_some(number)
     }
 
-    /// The number of the next put of a key.
+    /// Returns the sequence number for the next put of a key.
     pub(super) fn begin(&self, key: u64) -> u32 {
         self.keys[key as usize].tried.fetch_add(1, SeqCst) + 1
     }
 
-    /// Whether there may be something under a key.
+    /// Returns whether a put of the key has been attempted.
     pub(super) fn is_tried(&self, key: u64) -> bool {
         self.keys[key as usize].tried.load(SeqCst) > 0
     }
 
-    /// A put was acknowledged.
+    /// Records that a put was acknowledged.
     pub(super) fn acknowledge(&self, key: u64, put: u32) {
         self.keys[key as usize].acknowledged.fetch_max(put, SeqCst);
     }
 
-    /// The last put of a key that was acknowledged; 0: none was.
+    /// Returns the number of a key's last acknowledged put, or 0 if there is none.
     pub(super) fn acknowledged(&self, key: u64) -> u32 {
         self.keys[key as usize].acknowledged.load(SeqCst)
     }
 
-    /// Takes this key, or the next that nobody writes: puts of one key are then one after the other,
-    /// and the last is known.
+    /// Locks this key, or the next unlocked key, and returns it. This serializes the puts of a key,
+    /// so the last one is known.
     pub(super) fn take(&self, key: u64) -> u64 {
         let given = self.given();
         let mut keys = (key..given).chain(0..key).cycle();
-        // There are at least as many keys as writers, or somebody lets go of one soon.
+        // The search ends because there are at least as many keys as writers, or a writer soon
+        // releases one.
         keys.find(|key| !self.keys[*key as usize].taken.swap(true, SeqCst)).unwrap_or(key)
     }
 
-    /// Lets go of it.
+    /// Unlocks a key.
     pub(super) fn release(&self, key: u64) {
         self.keys[key as usize].taken.store(false, SeqCst);
     }
 }
 
-/// Judges what a get returned: the put that each value is of, if it is of one. `before` was
-/// acknowledged when the get began. One whose outcome was unknown may stand beside it.
+/// Verifies the result of a get. `found` has the put number of each returned value, or `None` if no
+/// put wrote it. `before` is the last put acknowledged when the get began. A put with an unknown
+/// outcome may appear as a sibling.
 pub(super) fn judge(before: u32, found: &[Option<u32>]) -> Option<Fault> {
     match found.iter().copied().collect::<Option<Vec<u32>>>() {
         None => Some(Fault::Damaged),

@@ -9,7 +9,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use std::io::{self, IsTerminal, Write};
 use std::time::Duration;
 
-/// Where it is shown.
+/// The progress display of a benchmark phase.
 pub(super) enum Live {
     Bar(ProgressBar),
     Lines(LineThrottle),
@@ -17,7 +17,7 @@ pub(super) enum Live {
 }
 
 impl Live {
-    /// Begins a part of the run.
+    /// Starts the display for a phase of the run.
     pub(super) fn new(settings: &Settings, doing: &'static str) -> Self {
         if settings.quiet {
             return Self::Nothing;
@@ -34,7 +34,7 @@ impl Live {
         Self::Bar(bar)
     }
 
-    /// Shows how far it is, and what there is to say of it.
+    /// Shows the percentage completed and a status message.
     pub(super) fn show(&mut self, doing: &str, percent: u64, said: &str) {
         match self {
             Self::Bar(bar) => {
@@ -54,7 +54,7 @@ impl Live {
 }
 
 impl Drop for Live {
-    /// What is said next must not be written into the bar.
+    /// Clears the bar so that later output does not overwrite it.
     fn drop(&mut self) {
         if let Self::Bar(bar) = self {
             bar.finish_and_clear();
@@ -62,7 +62,7 @@ impl Drop for Live {
     }
 }
 
-/// What happened in the last `time`: `9120/s p50=1.2ms p99=4.9ms failed=0`.
+/// Summarizes the last interval of length `time`, such as `9120/s p50=1.2ms p99=4.9ms failed=0`.
 pub(super) fn lately(recent: &Counts, time: Duration) -> String {
     let answered = recent.of_all();
     let rate = answered.len() as f64 / time.as_secs_f64().max(0.001);
@@ -70,12 +70,12 @@ pub(super) fn lately(recent: &Counts, time: Duration) -> String {
     format!("{rate:.0}/s p50={} p99={} failed={}", at(0.5), at(0.99), recent.failures(None))
 }
 
-/// The latency that a share of the requests did not exceed, microseconds; none: there were none.
+/// Returns the latency at quantile `q` in microseconds, or `None` if there were no requests.
 pub(super) fn quantile(latencies: &Histogram<u64>, q: f64) -> Option<u64> {
     (!latencies.is_empty()).then(|| latencies.value_at_quantile(q))
 }
 
-/// To three digits: `0.412ms`, `4.12ms`, `41.2ms`, `4.12s`.
+/// Formats a latency with three digits, such as `0.412ms`, `4.12ms`, `41.2ms` or `4.12s`.
 pub(super) fn latency(us: u64) -> String {
     let (value, unit) = if us < 999_500 { (us as f64 / 1e3, "ms") } else { (us as f64 / 1e6, "s") };
     let digits = match value {

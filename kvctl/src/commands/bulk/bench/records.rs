@@ -4,37 +4,37 @@ use super::rng::Rng;
 use crate::args::Sizes;
 use bytes::Bytes;
 
-/// How keys begin that `bench` writes.
+/// Prefix of all keys that `bench` writes.
 pub(super) const PREFIX: &str = "kvctl-bench/";
 
-/// Length of the number in front of a value that can be checked.
+/// Length of the put number at the start of a verifiable value.
 pub(super) const NUMBER_BYTES: u32 = 4;
 
 /// The keys and values of one run.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Records {
-    /// Tells this run from others.
+    /// A random ID that distinguishes this run from others.
     pub run: u32,
     pub sizes: Sizes,
 }
 
 impl Records {
-    /// The name of a key.
+    /// Returns the key with the given number.
     pub(super) fn key(&self, number: u64) -> Bytes {
         format!("{}{number:010}", self.prefix()).into()
     }
 
-    /// How every key of this run begins.
+    /// Returns the prefix of all keys of this run.
     pub(super) fn prefix(&self) -> String {
         format!("{PREFIX}{:08x}/", self.run)
     }
 
-    /// Sixteen bytes that name a put.
+    /// Returns the 16-byte request ID of a put.
     pub(super) fn name(&self, key: u64, put: u32) -> Bytes {
         [&self.run.to_be_bytes()[..], &key.to_be_bytes(), &put.to_be_bytes()].concat().into()
     }
 
-    /// What the put of this number leaves under a key. Nothing in it can be compressed.
+    /// Generates the incompressible value for the given key and put number.
     pub(super) fn value(&self, key: u64, put: u32) -> Bytes {
         let seed = u64::from(self.run) << 32 ^ u64::from(put);
         let mut rng = Rng::new(Rng::new(seed).next() ^ key);
@@ -49,7 +49,8 @@ impl Records {
         value.into()
     }
 
-    /// Which put a value is of; none: no put of this run has written it under this key.
+    /// Returns the number of the put that wrote `value`, or `None` if no put of this run wrote it
+    /// to this key.
     pub(super) fn put_of(&self, key: u64, value: &[u8]) -> Option<u32> {
         let (number, _) = value.split_first_chunk()?;
         let put = u32::from_le_bytes(*number);

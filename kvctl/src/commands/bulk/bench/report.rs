@@ -24,18 +24,18 @@ use proto::v1::{ClusterView, Keyspace, Mode};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-/// All that a run found.
+/// The results of a run.
 pub(super) struct Measured {
     pub counts: Counts,
-    /// Requests that were due and that no client was free for.
+    /// Number of scheduled requests that were never sent because no client was free.
     pub unsent: u64,
-    /// Processor time of each node, if it tells, and of this process.
+    /// CPU usage of each node, if the node reports it.
     pub servers: Vec<(String, Option<Share>)>,
     pub here: Option<Share>,
     pub verified: Option<Verified>,
 }
 
-/// How the keys were found when all was over.
+/// The result of the final verification of all keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Verified {
     keys: u64,
@@ -50,7 +50,7 @@ impl Verified {
     }
 }
 
-/// A run, as scripts read it.
+/// A benchmark report in JSON output.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct Json {
     mix: String,
@@ -63,7 +63,7 @@ pub(crate) struct Json {
     protocol: &'static str,
     nodes: Vec<String>,
     clients: u16,
-    /// Null: as many as were answered.
+    /// The target request rate, or null if it was unlimited.
     wanted_per_second: Option<u32>,
     keys: String,
     value_bytes_min: u32,
@@ -84,7 +84,7 @@ struct OperationJson {
     answered: String,
     failed: String,
     per_second: f64,
-    /// Null: none was answered.
+    /// Mean latency in microseconds, or null if no request succeeded.
     mean_us: Option<f64>,
     p50_us: Option<u64>,
     p90_us: Option<u64>,
@@ -100,13 +100,13 @@ struct ErrorJson {
     count: String,
 }
 
-/// Processor time. What is not told is null.
+/// CPU usage. Unavailable figures are null.
 #[derive(Debug, JsonSchema, Serialize)]
 struct Processors {
-    /// Of all nodes together, for each request that was answered.
+    /// Total CPU time of all nodes per successful request, in microseconds.
     us_per_request: Option<f64>,
     nodes: Vec<ProcessorJson>,
-    /// Of this process: 1.0 is one processor all the time.
+    /// CPU usage of the kvctl process, where 1.0 is one fully used core.
     kvctl: Option<f64>,
 }
 
@@ -172,11 +172,11 @@ impl Measured {
         answer.print(settings)
     }
 
-    /// 11 if anything is wrong that was checked, 12 if requests failed.
+    /// Returns exit code 11 if verification failed, or 12 if some requests failed.
     pub(super) fn exit(&self, keyspace: &Keyspace, options: &RequestOptions) -> Exit {
         let Counts { old, damaged, .. } = self.counts;
         let (r, w) = (options.r.unwrap_or(keyspace.r), options.w.unwrap_or(keyspace.w));
-        // Elsewhere a get may miss the last put, as the keyspace is.
+        // Other configurations allow a get to miss the last put.
         let must_be_new = keyspace.mode() == Mode::Strict && r + w > keyspace.n;
         let is_wrong = self.verified.is_some_and(|it| it.lost + it.damaged > 0);
         if is_wrong || damaged > 0 || (old > 0 && must_be_new) {
@@ -186,7 +186,7 @@ impl Measured {
         Exit::of_many(self.counts.of_all().len(), &failed)
     }
 
-    /// Those operations that there were, then all together if they were several.
+    /// Returns a row for each operation type that occurred, and a total row if there were several.
     fn rows(&self) -> Vec<(&'static str, Histogram<u64>, u64)> {
         let of = |operation: Operation| {
             let failed = self.counts.failures(Some(operation));
@@ -254,8 +254,8 @@ impl Measured {
                 if args.http { "HTTP" } else { "gRPC" },
                 data.nodes.join(" "),
                 match args.rate {
-                    Some(rate) => format!("{rate} requests a second"),
-                    None => "each request after the last".to_owned(),
+                    Some(rate) => format!("{rate} requests per second"),
+                    None => "no rate limit".to_owned(),
                 },
                 duration::format(args.length)
             ),
@@ -264,10 +264,11 @@ impl Measured {
         let warning = if settings.ascii { "!" } else { "▲" };
         if self.unsent > 0 {
             let unsent = counted(self.unsent, "request");
-            lines.push(format!("{warning} {unsent} due and never sent: no client was free. Latencies would have been longer"));
+            lines.push(format!("{warning} {unsent} scheduled but never sent because no client was free; \
+                 latencies are understated"));
         }
         if self.counts.siblings > 0 {
-            lines.push(format!("several values were found {} times", self.counts.siblings));
+            lines.push(format!("gets returned siblings {} times", self.counts.siblings));
         }
         if let Some(verified) = self.verified {
             lines.push(self.of_verified(verified, warning));
@@ -285,7 +286,7 @@ impl Measured {
         shares.extend(used.kvctl.map(|kvctl| format!("this client {kvctl:.2}")));
         let shares = shares.join("  ");
         Some(format!(
-            "processor time {each:.0} {micro} a request on all nodes; processors in use: {shares}"
+            "CPU time {each:.0} {micro} per request across all nodes; cores in use: {shares}"
         ))
     }
 
@@ -294,11 +295,12 @@ impl Measured {
         let keys = counted(verified.keys, "key");
         if verified.lost + verified.damaged + old + damaged == 0 {
             return format!(
-                "verified  {keys}: every acknowledged put is there, and every get was right"
+                "verified  {keys}: all acknowledged puts are present, and all gets were correct"
             );
         }
         format!(
-            "{warning} verified  {keys}: {} lost, {} damaged; of the gets {old} missed the last put, {damaged} returned what nobody put",
+            "{warning} verified  {keys}: {} lost, {} corrupt; {old} gets were stale and \
+             {damaged} returned a value that was never written",
             verified.lost, verified.damaged
         )
     }
@@ -324,7 +326,7 @@ impl OperationJson {
 
 fn table(rows: &[(&'static str, Histogram<u64>, u64)], seconds: f64) -> Table {
     let titles =
-        ["WHAT", "ANSWERED", "RATE", "P50", "P90", "P99", "P99.9", "MAX", "FAILED", "+MEAN"];
+        ["OPERATION", "ANSWERED", "RATE", "P50", "P90", "P99", "P99.9", "MAX", "FAILED", "+MEAN"];
     let mut table = Table::new(&titles).sparing(&["P90", "ANSWERED"]);
     for (name, latencies, failed) in rows {
         let shown = |us: Option<u64>| Cell::from(us.map_or_else(|| "-".to_owned(), latency));
@@ -342,7 +344,7 @@ fn table(rows: &[(&'static str, Histogram<u64>, u64)], seconds: f64) -> Table {
     table
 }
 
-/// As it is typed.
+/// Returns the command-line spelling of an enum value.
 fn name_of(value: &impl ValueEnum) -> String {
     value.to_possible_value().map(|it| it.get_name().to_owned()).unwrap_or_default()
 }
@@ -379,8 +381,8 @@ mod tests {
         let mut old = measured(Some(good));
         old.counts.found(Fault::Old);
         assert_eq!(old.exit(&keyspace, &options(None)), Exit::No);
-        assert_eq!(old.exit(&sloppy, &options(None)), Exit::Ok, "there a get may miss it");
-        assert_eq!(old.exit(&keyspace, &options(Some(1))), Exit::Ok, "so it may with this R");
+        assert_eq!(old.exit(&sloppy, &options(None)), Exit::Ok, "a sloppy keyspace allows stale reads");
+        assert_eq!(old.exit(&keyspace, &options(Some(1))), Exit::Ok, "R=1 allows stale reads");
         let failure = Failure::new(Exit::QuorumUnmet, "QUORUM_UNMET", "x");
         old.counts.failed(Operation::Put, &failure);
         assert_eq!(old.exit(&sloppy, &options(None)), Exit::Partial);

@@ -1,9 +1,9 @@
 //! A seeded random number generator and the key distributions based on it.
 
-/// How much more often the first keys are chosen, as YCSB has it.
+/// The Zipfian skew constant, as in YCSB.
 const SKEW: f64 = 0.99;
 
-/// Random numbers (SplitMix64): quick, good enough to choose by, and the same for the same seed.
+/// A SplitMix64 generator, which is fast, deterministic and good enough for choosing keys.
 #[derive(Clone, Debug)]
 pub(super) struct Rng(u64);
 
@@ -20,18 +20,19 @@ impl Rng {
         mixed ^ (mixed >> 31)
     }
 
-    /// From 0 to 1, without 1.
+    /// Returns a uniformly distributed number in `[0, 1)`.
     pub(super) fn ratio(&mut self) -> f64 {
         (self.next() >> 11) as f64 / (1_u64 << 53) as f64
     }
 
-    /// Less than `bound`, each as often; 0 if that is 0.
+    /// Returns a uniformly distributed integer below `bound`, or 0 if `bound` is 0.
     pub(super) fn below(&mut self, bound: u64) -> u64 {
         ((u128::from(self.next()) * u128::from(bound)) >> 64) as u64
     }
 
-    /// Less than `bound`, by Zipf's law: 0 the most often. By rejection-inversion (Hörmann and
-    /// Derflinger, 1996), which needs no table, so that `bound` may change with every call.
+    /// Returns a Zipf-distributed integer below `bound`, where 0 is the most likely. Uses
+    /// rejection-inversion (Hörmann and Derflinger, 1996), which needs no table, so `bound` may
+    /// change with every call.
     pub(super) fn zipfian(&mut self, bound: u64) -> u64 {
         let most = bound.max(1) as f64;
         let (from, to) = (area(1.5) - 1.0, area(most + 0.5));
@@ -47,12 +48,12 @@ impl Rng {
     }
 }
 
-/// How often rank `x` is chosen, relative to the first.
+/// Returns the frequency of rank `x` relative to the first rank.
 fn height(x: f64) -> f64 {
     (-SKEW * x.ln()).exp()
 }
 
-/// The integral of that.
+/// Returns the integral of [`height`].
 fn area(x: f64) -> f64 {
     ((1.0 - SKEW) * x.ln()).exp_m1() / (1.0 - SKEW)
 }
@@ -78,7 +79,7 @@ mod tests {
         for ranks in [0..1, 1..2, 2..3, 3..10, 10..100, 100..KEYS] {
             let expected = ranks.clone().map(weight).sum::<f64>() / all;
             let found = f64::from(drawn[ranks.clone()].iter().sum::<u32>()) / DRAWN as f64;
-            assert!((found / expected - 1.0).abs() < 0.03, "{ranks:?}: {found} and not {expected}");
+            assert!((found / expected - 1.0).abs() < 0.03, "{ranks:?}: found {found}, expected {expected}");
         }
     }
 

@@ -5,21 +5,23 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
-/// Requests that are due are given out this often at most: a thread wakes no sooner.
+/// Minimum interval between releases of due requests. A thread cannot wake up more often than this.
 const STEP: Duration = Duration::from_micros(100);
 
 /// The request schedule shared by all clients of a run.
 pub(super) struct Schedule {
     started: Instant,
-    /// What was due before that only warms up.
+    /// End of the warm-up. Requests due earlier are not measured.
     counted_from: Instant,
     until: Instant,
-    /// None: a client sends a request when its last one is answered.
+    /// The fixed-rate schedule. If `None`, each client sends a request as soon as its previous one
+    /// completes.
     fixed: Option<Fixed>,
 }
 
-/// Requests at fixed times. One that no client is free for waits, and its latency counts from when
-/// it was due: else a cluster that stalls would be asked, and measured, less while it does.
+/// A fixed-rate schedule. A request waits if no client is free, and its latency is measured from
+/// its scheduled time. This avoids coordinated omission, in which a stalled cluster receives fewer
+/// requests and so is under-measured.
 struct Fixed {
     rate: u32,
     due: Arc<Semaphore>,
@@ -27,7 +29,7 @@ struct Fixed {
 }
 
 impl Schedule {
-    /// Begins now.
+    /// Starts a schedule at the current time.
     pub(super) fn start(rate: Option<u32>, warm_up: Duration, length: Duration) -> Self {
         let started = Instant::now();
         let counted_from = started + warm_up;
@@ -35,19 +37,21 @@ impl Schedule {
         let fixed = rate.map(|rate| {
             let due = Arc::new(Semaphore::new(0));
             let given = Arc::clone(&due);
-            // Timers of the runtime are a millisecond late, which is longer than many requests take.
+            // Use a thread because runtime timers fire a millisecond late, which is longer than
+            // many requests take.
             std::thread::spawn(move || give_out(&given, started, until, rate));
             Fixed { rate, due, taken: AtomicU64::new(0) }
         });
         Self { started, counted_from, until, fixed }
     }
 
-    /// From when on requests count.
+    /// Returns the time at which measurement starts.
     pub(super) fn counted_from(&self) -> Instant {
         self.counted_from
     }
 
-    /// Waits for the next request to be due, and says when it was; none: the time is up.
+    /// Waits until the next request is due and returns its scheduled time, or `None` when the run
+    /// is over.
     pub(super) async fn next(&self) -> Option<Instant> {
         let Some(fixed) = &self.fixed else {
             let now = Instant::now();
@@ -57,14 +61,15 @@ impl Schedule {
             fixed.due.acquire().await.ok()?.forget();
             let number = fixed.taken.fetch_add(1, Relaxed);
             let due = self.started + at(number, fixed.rate);
-            // What a warm-up has left undone would be all that is ever done by who is too slow.
+            // Skip the warm-up's backlog, or a slow cluster would never reach the measured
+            // requests.
             if due >= self.counted_from || Instant::now() < self.counted_from {
                 return Some(due);
             }
         }
     }
 
-    /// Requests that were due and that no client was free for until the end.
+    /// Returns the number of scheduled requests that were never sent because no client was free.
     pub(super) fn unsent(&self) -> u64 {
         self.fixed.as_ref().map_or(0, |fixed| {
             let due_by = |at: Instant| due_after(at - self.started, fixed.rate);
@@ -90,12 +95,12 @@ fn give_out(due: &Semaphore, started: Instant, until: Instant, rate: u32) {
     due.close();
 }
 
-/// When a request is due, counted from 0.
+/// Returns the time offset at which request `number` (starting from 0) is due.
 fn at(number: u64, rate: u32) -> Duration {
     Duration::from_nanos((u128::from(number) * 1_000_000_000 / u128::from(rate)) as u64)
 }
 
-/// How many were due before this time had passed.
+/// Returns the number of requests due before `time`.
 fn due_after(time: Duration, rate: u32) -> u64 {
     (time.as_nanos() * u128::from(rate)).div_ceil(1_000_000_000) as u64
 }

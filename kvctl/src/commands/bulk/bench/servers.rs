@@ -6,10 +6,10 @@ use futures_util::future::join_all;
 use hyper::Method;
 use std::time::Instant;
 
-/// A sum that only grows.
+/// The monotonic counter that reports a node's CPU time.
 const METRIC: &str = "process_cpu_seconds_total ";
 
-/// What each node had used at a moment, seconds; none of one that does not say.
+/// A sample of cumulative CPU time in seconds. An entry is `None` if the process did not report it.
 #[derive(Clone, Debug)]
 pub(super) struct Used {
     at: Instant,
@@ -17,26 +17,26 @@ pub(super) struct Used {
     here: Option<f64>,
 }
 
-/// What a process took of the machine between two moments.
+/// The CPU usage of a process between two samples.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Share {
     pub seconds: f64,
-    /// 1.0: one processor all the time.
+    /// Average number of cores in use.
     pub processors: f64,
 }
 
 impl Used {
-    /// As it is now, of the nodes at these addresses in their order.
+    /// Samples the nodes at these addresses, in order, and this process.
     pub(super) async fn now(dial: &Dial, addresses: &[String]) -> Self {
         let by_nodes = join_all(addresses.iter().map(|address| of_node(dial, address))).await;
         Self { at: Instant::now(), by_nodes, here: of_this_process() }
     }
 
-    /// What was used since: of each node, and of this process.
+    /// Returns the CPU usage of each node and of this process since an earlier sample.
     pub(super) fn since(&self, before: &Self) -> (Vec<Option<Share>>, Option<Share>) {
         let wall = (self.at - before.at).as_secs_f64().max(0.001);
         let share = |now: Option<f64>, before: Option<f64>| {
-            // A node that was started anew counts from 0.
+            // A restarted node's counter resets to 0.
             let seconds = now? - before?;
             (seconds >= 0.0).then_some(Share { seconds, processors: seconds / wall })
         };
@@ -56,7 +56,7 @@ fn seconds(metrics: &str) -> Option<f64> {
     metrics.lines().find_map(|line| line.strip_prefix(METRIC))?.trim().parse().ok()
 }
 
-/// The CPU time of this process in seconds.
+/// Returns the CPU time of this process in seconds.
 fn of_this_process() -> Option<f64> {
     proto::env::cpu_time().map(|time| time.as_secs_f64())
 }

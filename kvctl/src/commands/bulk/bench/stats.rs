@@ -9,22 +9,22 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-/// Latencies are told to three digits; what is longer counts as this long.
+/// Maximum recordable latency. Longer latencies are clamped to it.
 const LONGEST: Duration = Duration::from_secs(3600);
 const DIGITS: u8 = 3;
 
-/// Counts that clients share, so that they seldom wait for each other.
+/// Number of counter shards, which reduce lock contention between clients.
 const SHARDS: usize = 8;
 
-/// What was counted.
+/// Latency histograms and outcome counts for a set of requests.
 #[derive(Clone, Debug)]
 pub(super) struct Counts {
     latencies: [Histogram<u64>; 3],
-    /// Failures of each operation, by code.
+    /// Number of failures by operation and error code.
     pub failed: BTreeMap<(Operation, &'static str), (Exit, u64)>,
     pub old: u64,
     pub damaged: u64,
-    /// Gets that returned more than one value.
+    /// Number of gets that returned more than one value.
     pub siblings: u64,
 }
 
@@ -32,7 +32,7 @@ impl Counts {
     pub(super) fn new() -> Self {
         let most = LONGEST.as_micros() as u64;
         let latencies =
-            || Histogram::new_with_bounds(1, most, DIGITS).expect("the bounds are sound");
+            || Histogram::new_with_bounds(1, most, DIGITS).expect("the histogram bounds are valid");
         Self {
             latencies: [latencies(), latencies(), latencies()],
             failed: BTreeMap::new(),
@@ -57,12 +57,12 @@ impl Counts {
         }
     }
 
-    /// Latencies, microseconds, of the requests of one operation that were answered.
+    /// Returns the latency histogram, in microseconds, of one operation's successful requests.
     pub(super) fn of(&self, operation: Operation) -> &Histogram<u64> {
         &self.latencies[operation as usize]
     }
 
-    /// The same of all.
+    /// Returns the combined latency histogram of all operations.
     pub(super) fn of_all(&self) -> Histogram<u64> {
         let [first, rest @ ..] = &self.latencies;
         rest.iter().fold(first.clone(), |mut all, more| {
@@ -71,13 +71,14 @@ impl Counts {
         })
     }
 
-    /// How many requests failed, of one operation or of all.
+    /// Returns the number of failed requests for one operation, or for all operations if `of` is
+    /// `None`.
     pub(super) fn failures(&self, of: Option<Operation>) -> u64 {
         let wanted = self.failed.iter().filter(|((it, _), _)| of.is_none_or(|of| of == *it));
         wanted.map(|(_, (_, count))| count).sum()
     }
 
-    /// Takes what `other` has counted.
+    /// Moves the counts from `other` into `self`.
     fn take(&mut self, other: &mut Self) {
         for (all, more) in self.latencies.iter_mut().zip(&mut other.latencies) {
             *all += &*more;
@@ -92,7 +93,7 @@ impl Counts {
     }
 }
 
-/// Where clients count.
+/// Sharded counters that all clients record into.
 pub(super) struct Stats(Vec<Mutex<Counts>>);
 
 impl Stats {
@@ -100,12 +101,12 @@ impl Stats {
         Self((0..SHARDS).map(|_| Mutex::new(Counts::new())).collect())
     }
 
-    /// Counts something of this client's.
+    /// Updates the counters in this client's shard.
     pub(super) fn count(&self, client: usize, count: impl FnOnce(&mut Counts)) {
         count(&mut self.0[client % SHARDS].lock().unwrap_or_else(PoisonError::into_inner));
     }
 
-    /// What was counted since the last time.
+    /// Returns and resets the counts recorded since the last call.
     pub(super) fn take(&self) -> Counts {
         let mut all = Counts::new();
         for shard in &self.0 {
@@ -114,7 +115,7 @@ impl Stats {
         all
     }
 
-    /// Adds what was counted since the last time to `all`, and says what that was.
+    /// Adds the counts recorded since the last call to `all`, and returns them.
     pub(super) fn drain(&self, all: &mut Counts) -> Counts {
         let recent = self.take();
         all.take(&mut recent.clone());
@@ -142,6 +143,6 @@ mod tests {
         stats.count(5, |counts| counts.answered(Operation::Put, Duration::from_secs(100_000)));
         let recent = stats.drain(&mut all);
         assert_eq!((recent.of_all().len(), all.of_all().len(), all.failures(None)), (1, 21, 2));
-        assert!(all.of_all().max() >= 3_600_000_000, "longer than all that can be told");
+        assert!(all.of_all().max() >= 3_600_000_000, "an excessive latency must be clamped to the maximum");
     }
 }

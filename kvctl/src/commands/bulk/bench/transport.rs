@@ -18,17 +18,17 @@ use std::future::Future;
 use std::time::Duration;
 use tonic::Status;
 
-/// The header that says what a client has seen.
+/// The HTTP header that carries the causal context.
 const CONTEXT: &str = "kvd-context";
 
-/// What a key holds.
+/// The values and causal context of a key.
 #[derive(Debug, Default)]
 pub(super) struct StoredValues {
     pub values: Vec<Bytes>,
     pub context: Bytes,
 }
 
-/// What all requests of a run have in common.
+/// Options shared by all requests of a run.
 #[derive(Clone, Debug)]
 pub(super) struct RequestOptions {
     pub keyspace: String,
@@ -73,7 +73,8 @@ impl Transport {
         }
     }
 
-    /// Stores the value of a put; in place of what `context` covers, or of all that is there.
+    /// Writes the value for a put, replacing the values that `context` covers, or all values if
+    /// there is no context.
     pub(super) async fn put(
         &mut self,
         options: &RequestOptions,
@@ -106,7 +107,7 @@ impl Transport {
         }
     }
 
-    /// Deletes all that a key holds.
+    /// Deletes all values of a key.
     pub(super) async fn delete(
         &mut self,
         options: &RequestOptions,
@@ -133,7 +134,7 @@ impl Transport {
 }
 
 impl RequestOptions {
-    /// Nothing in a key of a run has to be escaped.
+    /// Builds the HTTP path for a key. Benchmark keys never need escaping.
     fn path(&self, key: &[u8], quorum: &str, count: Option<u32>) -> String {
         let keyspace: String = self.keyspace.bytes().map(escaped).collect();
         let (key, timeout_ms) = (String::from_utf8_lossy(key), server_ms(self.timeout));
@@ -157,7 +158,7 @@ async fn called<R: Rpc>(
 ) -> Result<R::Reply, Failure> {
     let call = client.call(request, Some(options.timeout));
     let answer = tokio::time::timeout(options.timeout, call).await;
-    let answer = answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")));
+    let answer = answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("request timed out")));
     answer.map_err(|status| Failure::of_status(&status, doing))
 }
 
@@ -169,12 +170,12 @@ async fn answered(
         Ok(Ok(answer)) => Ok(answer),
         Ok(Err(why)) => Err(lost(&why)),
         Err(_) => {
-            Err(Failure::new(Exit::TimedOut, "DEADLINE_EXCEEDED", "a request: no answer in time"))
+            Err(Failure::new(Exit::TimedOut, "DEADLINE_EXCEEDED", "request timed out"))
         }
     }
 }
 
-/// A connection that is no more.
+/// Returns the error for a lost connection.
 pub(super) fn lost(why: &str) -> Failure {
     Failure::new(Exit::Unreachable, "CONNECTION_LOST", "the connection was lost").why(why)
 }
@@ -204,7 +205,7 @@ fn done(answer: &http::Answer) -> Result<(), Failure> {
 fn refused(answer: &http::Answer) -> Failure {
     let found = ErrorCode::from_str_name(&format!("ERROR_CODE_{}", code(answer)));
     match found {
-        Some(found) => Failure::new(Exit::of_code(found), code_name(found), "it was refused"),
+        Some(found) => Failure::new(Exit::of_code(found), code_name(found), "the request was rejected"),
         None => Failure::new(Exit::Internal, "INTERNAL", format!("HTTP {}", answer.status)),
     }
 }

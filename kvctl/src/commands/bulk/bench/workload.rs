@@ -4,19 +4,19 @@ use super::ledger::Ledger;
 use super::rng::Rng;
 use crate::args::{Distribution, Mix};
 
-/// A request, as the mixes know it.
+/// A type of benchmark request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Operation {
     Get,
     Put,
-    /// A get, and a put in place of what it returned.
+    /// A read-modify-write: a get, followed by a put that replaces its result.
     Change,
 }
 
 impl Operation {
     pub(super) const ALL: [Self; 3] = [Self::Get, Self::Put, Self::Change];
 
-    /// What it is called.
+    /// Returns the operation's name in reports.
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Get => "get",
@@ -26,14 +26,14 @@ impl Operation {
     }
 }
 
-/// What is to be done next.
+/// The next request to send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Next {
     pub operation: Operation,
     pub key: u64,
 }
 
-/// A mix of requests, and the keys they are for.
+/// A request mix and its key distribution.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Workload {
     pub mix: Mix,
@@ -50,12 +50,12 @@ impl Workload {
         Self { mix, distribution: distribution.unwrap_or(usual) }
     }
 
-    /// Whether it asks for keys that have to be there.
+    /// Returns whether the workload reads keys, which must then be loaded first.
     pub(super) fn reads(self) -> bool {
         self.mix != Mix::Put
     }
 
-    /// Whether it writes new keys.
+    /// Returns whether the workload inserts new keys.
     pub(super) fn adds(self) -> bool {
         self.mix == Mix::D
     }
@@ -82,7 +82,7 @@ impl Workload {
             Distribution::Zipfian => return rng.zipfian(given),
             Distribution::Latest => given - 1 - rng.zipfian(given),
         };
-        // The newest may still be on their way.
+        // The first put of the newest keys may still be in flight.
         let there = |key: &u64| !self.adds() || ledger.acknowledged(*key) > 0;
         (0..=key).rev().find(there).unwrap_or(key)
     }
@@ -122,9 +122,9 @@ mod tests {
         let ledger = Ledger::new(10, 100);
         (0..10).for_each(|key| ledger.acknowledge(key, 1));
         let drawn = drawn(Mix::D, &ledger);
-        assert_eq!(ledger.given(), 110, "all the room was used");
+        assert_eq!(ledger.given(), 110, "the ledger must be full");
         let of = |operation| drawn.iter().filter(move |next| next.operation == operation);
-        assert!(of(Operation::Get).all(|next| next.key < 10), "no other was acknowledged");
+        assert!(of(Operation::Get).all(|next| next.key < 10), "only acknowledged keys may be read");
         assert!(of(Operation::Put).take(100).map(|next| next.key).eq(10..110));
     }
 }

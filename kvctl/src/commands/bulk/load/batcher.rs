@@ -17,19 +17,20 @@ use proto::v1::{
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::{mpsc, oneshot};
 
-/// Keys in one call, at most.
+/// Maximum number of keys per batch.
 const KEYS_MAX: usize = 256;
 
-/// Calls of a kind under way at a time. While they are, what is asked next gathers.
+/// Maximum number of get batches, and of put batches, in flight. New requests accumulate in the
+/// meantime.
 const CALLS_MAX: usize = 4;
 
-/// A larger value is put by itself.
+/// Maximum size of a batched value. Larger values are sent individually.
 const VALUE_BYTES_MAX: usize = 64 * 1024;
 
-/// A question that waits for others to go with, and who is to be told.
+/// A request waiting to be batched, and the channel for its response.
 type Waiting<Q, A> = (Q, oneshot::Sender<A>);
 
-/// Where what is asked at the same time comes together.
+/// A handle for submitting gets and puts to be batched.
 pub(super) struct Batcher {
     gets: mpsc::UnboundedSender<Waiting<Bytes, GetOutcome>>,
     puts: mpsc::UnboundedSender<Waiting<(PutRequest, Expiry), PutOutcome>>,
@@ -46,7 +47,7 @@ pub(super) enum Batched {
     Unknown,
 }
 
-/// What has been asked, to be sent by [`Asked::send`].
+/// The queued requests, which [`BatchQueue::send`] sends.
 pub(super) struct Asked {
     gets: mpsc::UnboundedReceiver<Waiting<Bytes, GetOutcome>>,
     puts: mpsc::UnboundedReceiver<Waiting<(PutRequest, Expiry), PutOutcome>>,
@@ -59,7 +60,7 @@ impl Batcher {
         (Self { gets, puts }, Asked { gets: asked_gets, puts: asked_puts })
     }
 
-    /// What a key holds; `None`: it is to be asked for by itself.
+    /// Reads a key as part of a batch. Returns `None` if the caller must read it individually.
     pub(super) async fn get(&self, key: &Bytes) -> Option<GetOutcome> {
         let (tell, answer) = oneshot::channel();
         self.gets.send((key.clone(), tell)).ok()?;
@@ -67,7 +68,7 @@ impl Batcher {
         matches!(outcome.outcome, Some(get_outcome::Outcome::Found(_))).then_some(outcome)
     }
 
-    /// Sends a put as part of a batch, if it can be.
+    /// Sends a put as part of a batch, if possible.
     pub(super) async fn put(&self, put: PutRequest, expiry: Expiry) -> Batched {
         if put.value.len() > VALUE_BYTES_MAX {
             return Batched::NotSent;
@@ -82,7 +83,7 @@ impl Batcher {
 }
 
 impl Asked {
-    /// Sends all that is asked, as long as somebody may ask. A get waits for `r` replicas.
+    /// Sends queued requests until the [`Batcher`] is dropped. A get waits for `r` replicas.
     pub(super) async fn send(
         self,
         settings: &Settings,
@@ -122,7 +123,7 @@ impl Asked {
     }
 }
 
-/// A put as it goes in a batch.
+/// Builds a put request for a batch.
 pub(super) fn request(
     settings: &Settings,
     key: &Bytes,
@@ -143,7 +144,8 @@ pub(super) fn request(
     }
 }
 
-/// Sends questions together, and hands out the answers. Whoever gets none is told by its sender's end.
+/// Sends requests in batches and distributes the responses. A caller without a response sees its
+/// channel close.
 async fn gather<Q, A, F>(
     mut asked: mpsc::UnboundedReceiver<Waiting<Q, A>>,
     send: impl Fn(Vec<Q>) -> F,
@@ -159,7 +161,7 @@ async fn gather<Q, A, F>(
                 if count == 0 {
                     break;
                 }
-                // Who is just about to ask goes with them.
+                // Yield so that tasks about to submit a request can join this batch.
                 tokio::task::yield_now().await;
                 while waiting.len() < KEYS_MAX && let Ok(next) = asked.try_recv() {
                     waiting.push(next);
@@ -168,7 +170,7 @@ async fn gather<Q, A, F>(
                 let answers = send(questions);
                 under_way.push(async move {
                     for (caller, answer) in callers.into_iter().zip(answers.await) {
-                        let _ = caller.send(answer); // it may have been broken off
+                        let _ = caller.send(answer); // the caller may have been cancelled
                     }
                 });
             }

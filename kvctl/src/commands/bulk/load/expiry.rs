@@ -1,4 +1,4 @@
-//! When a loaded value expires.
+//! The expiry of a loaded value.
 
 /// Largest difference at which two expiry times count as equal. A put carries a TTL rather than a
 /// timestamp, so the stored expiry is later than the requested one by the latency of the request.
@@ -7,11 +7,11 @@ pub(super) const TOLERANCE_MS: u64 = 2_000;
 /// The expiry that a source specifies for a value. Within a variant, earlier expiries sort first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Expiry {
-    /// At this time, in Unix milliseconds.
+    /// The value expires at this time, in Unix milliseconds.
     At(u64),
-    /// This many milliseconds after the value is written.
+    /// The value expires this many milliseconds after it is written.
     After(u64),
-    /// The source does not specify one, so the keyspace's default TTL applies.
+    /// The source specifies no expiry, so the keyspace's default TTL applies.
     Default,
     Never,
 }
@@ -31,7 +31,7 @@ impl Expiry {
         matches!(self, Self::At(at_ms) if at_ms <= now_ms)
     }
 
-    /// The `ttl_ms` field of a put that is sent at `now_ms`.
+    /// Returns the `ttl_ms` field for a put sent at `now_ms`.
     pub(super) fn ttl_ms(self, now_ms: u64) -> Option<u64> {
         match self {
             // A TTL of 0 would make a value that has just expired permanent.
@@ -42,8 +42,8 @@ impl Expiry {
         }
     }
 
-    /// Whether a stored value already has this expiry. A TTL never matches, because it restarts
-    /// with every write.
+    /// Returns whether a stored value already has this expiry. A TTL never matches, because it
+    /// restarts with every write.
     pub(super) fn matches(self, stored: Self) -> bool {
         match (self, stored) {
             (Self::At(at_ms), Self::At(stored_ms)) => at_ms.abs_diff(stored_ms) <= TOLERANCE_MS,
@@ -52,7 +52,7 @@ impl Expiry {
         }
     }
 
-    /// Whether a value written at `now_ms` with this expiry would outlive a stored one.
+    /// Returns whether a value written at `now_ms` with this expiry would outlive a stored one.
     pub(super) fn outlives(self, stored: Self, now_ms: u64) -> bool {
         let end = |expiry: Self| match expiry {
             Self::At(at_ms) => at_ms,

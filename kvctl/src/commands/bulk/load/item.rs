@@ -7,7 +7,8 @@ use crate::value::SENDABLE_BYTES_MAX;
 use bytes::Bytes;
 use std::path::PathBuf;
 
-/// Longest text of one value: the largest that can be sent, in base64, with its key and context.
+/// Maximum source text length of one value: the largest sendable value in base64, plus its key and
+/// context.
 pub(super) const TEXT_BYTES_MAX: usize = (SENDABLE_BYTES_MAX / 3 + 1) * 4 + 64 * 1024;
 
 /// One key to load.
@@ -15,11 +16,11 @@ pub(super) const TEXT_BYTES_MAX: usize = (SENDABLE_BYTES_MAX / 3 + 1) * 4 + 64 *
 pub(crate) struct Item {
     pub key: Bytes,
     pub values: Values,
-    /// Whether these are all its values. A line beside them that cannot be read may hold another.
+    /// Whether these are all of the key's values. An adjacent unreadable line may contain another.
     pub is_all: bool,
-    /// What had been seen when the values were dumped.
+    /// The key's causal context at the time of the dump.
     pub context: Option<Bytes>,
-    /// Where it stands, for the report of a failure.
+    /// The item's position in the source, for error reports.
     pub place: Place,
     pub source_bytes: u64,
     /// Names of JSON fields that `load` does not use.
@@ -52,7 +53,8 @@ pub(crate) enum Place {
     File(PathBuf),
 }
 
-/// Which column, or field, is the key and which the value; without one, the whole row is.
+/// The columns or fields that contain the key and the value. Without a value column, the whole row
+/// is the value.
 #[derive(Clone, Debug)]
 pub(super) struct Columns {
     pub key: String,
@@ -60,13 +62,13 @@ pub(super) struct Columns {
 }
 
 impl Columns {
-    /// Those that are asked for. Spreadsheets save columns without a name, and an empty name is what a
-    /// shell makes of a variable that is not set.
+    /// Validates the column names. Empty names are rejected, because spreadsheets export unnamed
+    /// columns and an unset shell variable expands to an empty string.
     pub(super) fn named(key: String, value: Option<String>) -> Result<Self, Failure> {
         let is_empty = |name: &String| name.trim().is_empty();
         if is_empty(&key) || value.as_ref().is_some_and(is_empty) {
-            return Err(Failure::usage("the name of a column is empty")
-                .why("--key and --value each take the name of a column")
+            return Err(Failure::usage("empty column name")
+                .why("--key and --value each require a column name")
                 .state("nothing was loaded"));
         }
         Ok(Self { key, value })

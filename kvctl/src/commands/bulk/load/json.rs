@@ -3,34 +3,34 @@
 use super::item::TEXT_BYTES_MAX;
 use std::io::{self, BufRead, Read};
 
-/// An object as it stands in the source, or what stands there instead of one.
+/// The source text of one object, or the malformed text in its place.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Piece {
     pub text: Vec<u8>,
-    /// Where it begins, counted from 1.
+    /// The 1-based line on which the text starts.
     pub line: u64,
 }
 
-/// The objects of a source, in order. What is damaged spoils the line it ends in, or its element of an
-/// array, and no more.
+/// A reader that yields the objects of a source in order. Malformed input invalidates only the line
+/// it ends on, or its array element.
 pub(super) struct Objects<R> {
     source: R,
-    /// The line that is read.
+    /// The current line number.
     pub line: u64,
     is_at_line_start: bool,
-    /// Whether the source is an array; not known before its first letter.
+    /// Whether the source is an array, or `None` before the first significant character.
     is_array: Option<bool>,
-    /// Where the array begins whose end is not reached yet.
+    /// The line on which the currently open array starts.
     open_array: Option<u64>,
 }
 
-/// How an object ends.
+/// The way in which an object's text ends.
 #[derive(PartialEq, Eq)]
 enum End {
     Whole,
-    /// Its line goes on with what cannot follow.
+    /// The line continues with invalid text.
     Damaged,
-    /// Where the next one begins.
+    /// The object is truncated by the start of the next object or the end of the input.
     CutOff,
 }
 
@@ -39,13 +39,13 @@ impl<R: BufRead> Objects<R> {
         Self { source, line: 1, is_at_line_start: true, is_array: None, open_array: None }
     }
 
-    /// The next one, or nothing at the end.
+    /// Returns the next object, or `None` at the end of the input.
     pub(super) fn next(&mut self) -> io::Result<Option<Piece>> {
         let Some(first) = self.separators()? else {
             return match self.open_array {
                 None => Ok(None),
                 Some(line) => Err(io::Error::other(format!(
-                    "the array that begins in line {line} has no end: the source was cut off"
+                    "the array that starts on line {line} is not closed: the input is truncated"
                 ))),
             };
         };
@@ -63,12 +63,13 @@ impl<R: BufRead> Objects<R> {
         Ok(Some(piece))
     }
 
-    /// Passes what may stand between two objects; gives the first letter of what comes then.
+    /// Skips the separators between objects and returns the next byte.
     fn separators(&mut self) -> io::Result<Option<u8>> {
         loop {
             let Some(byte) = self.peek()? else { return Ok(None) };
             match byte {
-                // The last three: a byte order mark, where files were put one behind the other.
+                // The last three bytes are a byte order mark, which appears mid-stream in
+                // concatenated files.
                 b' ' | b'\t' | b'\r' | b'\n' | b',' | 0xef | 0xbb | 0xbf => {}
                 b'[' if self.is_array != Some(false) => self.open_array = Some(self.line),
                 b']' if self.is_array == Some(true) => self.open_array = None,
@@ -88,7 +89,7 @@ impl<R: BufRead> Objects<R> {
         let mut depth = 0_u32;
         loop {
             let Some(byte) = self.peek()? else { return Ok(End::CutOff) };
-            // One that was cut off must not take those behind it along.
+            // A truncated object must not swallow the objects after it.
             let is_next = byte == b'{' && depth > 0 && self.is_at_line_start;
             if is_next && self.is_array == Some(false) {
                 return Ok(End::CutOff);
@@ -106,7 +107,7 @@ impl<R: BufRead> Objects<R> {
         }
     }
 
-    /// Takes a string to its end; false if the line ends before.
+    /// Reads to the end of a string. Returns false if the line ends first.
     fn string(&mut self, text: &mut Vec<u8>) -> io::Result<bool> {
         loop {
             let bytes = self.source.fill_buf()?;
@@ -125,7 +126,7 @@ impl<R: BufRead> Objects<R> {
                     if byte == b'"' {
                         return Ok(true);
                     }
-                    // Whatever stands behind a backslash ends no string.
+                    // An escaped character never ends the string.
                     match self.peek()? {
                         None | Some(b'\n') => return Ok(false),
                         Some(escaped) => self.take(escaped, text)?,
@@ -135,8 +136,8 @@ impl<R: BufRead> Objects<R> {
         }
     }
 
-    /// Whether the line goes on as it may behind an object: not at all, with another one, or, in an
-    /// array, with its next element, whatever that is.
+    /// Returns whether the text after an object is valid: the end of the line, another object or,
+    /// in an array, any next element.
     fn may_end_here(&mut self) -> io::Result<bool> {
         loop {
             match self.peek()? {
@@ -190,11 +191,11 @@ impl<R: BufRead> Objects<R> {
     }
 }
 
-/// No value is so long: the end of the object was missed, or there is none.
+/// Fails if the text is longer than any valid value, which means that the object is not terminated.
 fn bounded(text: &[u8]) -> io::Result<()> {
     match text.len() {
         0..=TEXT_BYTES_MAX => Ok(()),
-        _ => Err(io::Error::other("the object that begins here is longer than any value")),
+        _ => Err(io::Error::other("the object that starts here exceeds the maximum value size")),
     }
 }
 
@@ -205,7 +206,7 @@ mod tests {
     use serde_json::{Value, json};
     use std::io::BufReader;
 
-    /// Reads a few bytes at a time, so that every letter is once the last of what is there.
+    /// Splits `text` using a small buffer, so that buffer boundaries fall at every position.
     fn pieces(text: &str, at_a_time: usize) -> io::Result<Vec<(String, u64)>> {
         let mut objects = Objects::new(BufReader::with_capacity(at_a_time, text.as_bytes()));
         let mut pieces = Vec::new();
@@ -299,7 +300,7 @@ mod tests {
         assert_eq!(pieces("[]", 9).unwrap(), []);
         assert_eq!(pieces("[{}]\n[{}]", 9).unwrap().len(), 2);
         for cut in ["[", "[{},", "\n[{}\n"] {
-            assert!(pieces(cut, 9).unwrap_err().to_string().contains("cut off"), "{cut}");
+            assert!(pieces(cut, 9).unwrap_err().to_string().contains("truncated"), "{cut}");
         }
     }
 }

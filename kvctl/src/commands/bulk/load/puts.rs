@@ -9,42 +9,42 @@ use bytes::Bytes;
 use proto::v1::{GetReply, Sibling};
 use sha2::{Digest, Sha256};
 
-/// What is to be done with a key.
+/// The action to take for a key.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Todo {
-    /// It has values and is to be left alone.
+    /// The key has values that must be left unchanged.
     Skip,
-    /// It holds what it is to hold.
+    /// The key already matches the source.
     Nothing,
-    /// It would need several values, and the keyspace holds only one per key.
+    /// The key would need several values, but the keyspace holds only one per key.
     NeedsSiblings,
-    /// It would get an integer in addition to one that the source does not have.
+    /// The key would gain an integer alongside an existing integer that is not in the source.
     InflatesCounter,
-    /// In this order.
+    /// The puts to send, in order.
     Put(Vec<Put>),
 }
 
-/// A value and what it takes the place of.
+/// A value to write and the context that it replaces.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Put {
     pub value: Bytes,
     pub expiry: Expiry,
     pub context: Bytes,
-    /// Taken for the context if beside what the key holds there is no room for the value.
+    /// The context to retry with if the key cannot take another sibling.
     pub instead: Option<Bytes>,
-    /// Sixteen bytes that name the put by what it does. Said again by a load that is repeated, it is
-    /// the same put, even if the first is still on its way.
+    /// A 16-byte ID derived from the put's contents. A repeated load produces the same ID, so the
+    /// put is deduplicated even if the first attempt is still in flight.
     pub request_id: Bytes,
 }
 
-/// What is `wanted` of a key, in the order of the values. Two that are equal are two: parts of a number that
-/// nodes have added to can be.
+/// The desired state of a key, with its values sorted. Equal values count separately, because they
+/// may be different nodes' parts of a counter.
 pub(super) struct Wanted<'a> {
     pub key: &'a [u8],
     pub values: &'a [Value],
-    /// Whether it is to have no others.
+    /// Whether the key must end up with no other values.
     pub is_all: bool,
-    /// What had been seen of the key when the values were dumped.
+    /// The key's causal context at the time of the dump.
     pub context: Option<&'a Bytes>,
     /// The cluster's time, in Unix milliseconds.
     pub now_ms: u64,
@@ -54,14 +54,14 @@ pub(super) struct Wanted<'a> {
     pub protects_counters: bool,
 }
 
-/// Compares what a key holds with what it is to hold. `proven` says that what it holds is on as many
-/// replicas as a put would bring it to.
+/// Compares a key's stored values with the desired ones and returns the action to take. `proven`
+/// means that the stored values are on as many replicas as a put would require.
 pub(super) fn todo(how: OnConflict, found: &GetReply, proven: bool, wanted: &Wanted<'_>) -> Todo {
     let stored_expiry = |sibling: &Sibling| Expiry::from_timestamp(sibling.expires_at_ms);
-    // Sorted like the wanted values, so that equal values pair up by expiry.
+    // Sort like the desired values, so that equal values pair up by expiry.
     let mut there: Vec<&Sibling> = found.siblings.iter().collect();
     there.sort_by_key(|sibling| stored_expiry(sibling));
-    // A load that was cut off has left some of the values, and no others.
+    // An interrupted load leaves some of the desired values and no others.
     let others = there.iter().any(|it| wanted.values.iter().all(|value| value.bytes != it.value));
     // Equal parts of a counter each count, so they are matched one to one.
     let has_other_part = there.iter().any(|it| {
@@ -75,7 +75,7 @@ pub(super) fn todo(how: OnConflict, found: &GetReply, proven: bool, wanted: &Wan
     };
     let keeps = match how {
         OnConflict::Replace => false,
-        // What was changed in a dump is no sibling of what was dumped.
+        // A value edited in a dump replaces the dumped value instead of becoming its sibling.
         OnConflict::Sibling => wanted.context != Some(&found.context),
         OnConflict::Skip => true,
     };
@@ -135,7 +135,7 @@ pub(super) fn todo(how: OnConflict, found: &GetReply, proven: bool, wanted: &Wan
         let puts: Vec<Put> = puts.collect();
         return if puts.is_empty() { Todo::Nothing } else { Todo::Put(puts) };
     }
-    // The last takes away what was there. Whatever cuts the load off before, nothing is lost.
+    // Only the last put replaces the old values, so an earlier interruption loses nothing.
     let last = wanted.values.len() - 1;
     let seen = &found.context;
     let puts = (0..=last).map(|at| match at == last {
@@ -179,13 +179,13 @@ pub(super) fn sum_integers(values: &mut Vec<Value>) -> Result<(), Failure> {
 }
 
 impl Wanted<'_> {
-    /// How many of the values before this one are the same.
+    /// Returns the number of values before index `at` that are equal to the value at `at`.
     fn equal_before(&self, at: usize) -> usize {
         let bytes = &self.values[at].bytes;
         self.values[..at].iter().rev().take_while(|value| value.bytes == *bytes).count()
     }
 
-    /// Names the put of a value by what it does.
+    /// Derives the request ID for the put of a value from the put's contents.
     fn name(&self, at: usize, seen: &[u8]) -> Bytes {
         let mut hasher = Sha256::new();
         for part in [self.key, seen, &self.values[at].bytes] {
@@ -206,7 +206,7 @@ mod tests {
     use proptest::prelude::*;
     use std::collections::BTreeSet;
 
-    /// A key as a node keeps it: a context is the set of writes that were seen, a bit each.
+    /// A model of a stored key. A context is a bit set of the writes that were seen.
     #[derive(Clone, Debug, Default)]
     struct Key {
         seen: u64,
@@ -237,7 +237,7 @@ mod tests {
             self.siblings.push((dot, put.value.clone(), put.request_id.clone()));
         }
 
-        /// Somebody else's value.
+        /// Simulates a write by another client.
         fn other(&mut self, value: &Bytes, context: Bytes) {
             let request_id = Bytes::copy_from_slice(&self.seen.to_le_bytes());
             let (value, expiry) = (value.clone(), Expiry::Never);
@@ -285,7 +285,7 @@ mod tests {
 
     #[test]
     fn equal_values_are_as_many_as_they_were() {
-        // A number, as three nodes have added to it.
+        // The parts of a counter that three nodes have incremented.
         let parts = ["2", "5", "5"].map(Bytes::from);
         for cut_off in 0..=3 {
             let mut key = Key::default();
@@ -344,20 +344,20 @@ mod tests {
             let wanted = distinct(wanted);
             let mut begun = key.todo(how, &wanted);
             begun.truncate(sent);
-            // Sent by the load that was killed, it arrives when the next one has looked.
+            // This put from the killed load arrives after the next load has read the key.
             let late = if is_last_late { begun.pop() } else { None };
             begun.iter().for_each(|put| key.put(put));
             let again = key.todo(how, &wanted);
             late.iter().chain(&again).for_each(|put| key.put(put));
             if how == OnConflict::Replace {
-                // It looks again where there is more than it has put.
+                // The loader rereads a key that has more values than it wrote.
                 key.todo(how, &wanted).iter().for_each(|put| key.put(put));
             }
 
             let missing = wanted.iter().filter(|value| !before.contains(value));
             let mut expected: Vec<&Bytes> = match how {
                 OnConflict::Replace => wanted.iter().collect(),
-                // Somebody else's value.
+                // The key has another client's value.
                 OnConflict::Skip if before.iter().any(|value| !wanted.contains(value)) => {
                     before.iter().collect()
                 }
@@ -365,7 +365,7 @@ mod tests {
             };
             expected.sort();
             prop_assert_eq!(key.values(), expected);
-            prop_assert_eq!(key.todo(how, &wanted), vec![], "twice is once");
+            prop_assert_eq!(key.todo(how, &wanted), vec![], "the load must be idempotent");
         }
 
         #[test]

@@ -21,26 +21,27 @@ use std::fs::File;
 use std::io::{self, BufRead, Cursor, Read};
 use std::path::Path;
 
-/// Siblings taken together, and their bytes in the source. No keyspace takes so many.
+/// Maximum number of siblings grouped into one item. This limit and the byte limit below exceed
+/// what any keyspace accepts.
 const SIBLINGS_MAX: usize = 1024;
 const SIBLINGS_BYTES_MAX: u64 = TEXT_BYTES_MAX as u64;
 
 const STDIN: &str = "standard input";
 
-/// Looked at to tell what a source is.
+/// Maximum number of bytes inspected to detect the input format.
 const HEAD_BYTES_MAX: u64 = 64 * 1024;
 
-/// What to load and where it comes from.
+/// The items to load.
 pub(crate) struct Source {
     pub items: Items,
-    /// Its size, if that is known.
+    /// The size of the source in bytes, if known.
     pub total: Option<u64>,
 }
 
-/// Ends with the first failure.
+/// An iterator over the items to load, which ends at the first error.
 pub(crate) type Items = Box<dyn Iterator<Item = Result<Item, Failure>> + Send>;
 
-/// Opens the source that is asked for. Reads its beginning, so it may wait for somebody to write it.
+/// Opens the source selected by the arguments. Reads the first bytes, so it may block on a pipe.
 pub(super) fn open(args: &Load) -> Result<Source, Failure> {
     if let Some(folder) = &args.tree {
         let prefix = key::prefix(args.prefix.clone());
@@ -61,7 +62,7 @@ pub(super) fn open(args: &Load) -> Result<Source, Failure> {
     let file = File::open(path).map_err(unusable)?;
     let metadata = file.metadata().map_err(unusable)?;
     let (items, is_as_long) = items(&name, file, columns)?;
-    // The size of a pipe says nothing.
+    // A pipe has no meaningful size.
     let total = (metadata.is_file() && is_as_long).then_some(metadata.len());
     Ok(Source { items, total })
 }
@@ -85,7 +86,8 @@ fn tree_item(prefix: &Bytes, file: TreeFile) -> Item {
     }
 }
 
-/// The items of a text, and whether it is as long as its source.
+/// Parses a text source into items. Also returns whether the decoded text has the same length as
+/// the source.
 fn items(
     name: &str,
     source: impl Read + Send + 'static,
@@ -100,12 +102,12 @@ fn items(
             .advice(format!("{unpacker} {} | kvctl load -", quoted(name))));
     }
     if first.starts_with(WORKBOOK) {
-        return Err(Failure::usage(format!("{name} is a workbook or an archive"))
-            .why("a sheet of it can be loaded once it is saved as CSV"));
+        return Err(Failure::usage(format!("{name} is a spreadsheet workbook or an archive"))
+            .why("export the sheet as CSV to load it"));
     }
     let is_json = begins_json(&first);
     if !is_json && columns.is_none() {
-        // A word that somebody's program printed above the first object spoils only its line.
+        // Stray output before the first object invalidates only its own line.
         let second = next_line(&mut text.reader, &mut head).map_err(unusable)?;
         let names = columns_of(if declared(&first).is_some() { &second } else { &first });
         if names.len() > 1 && !begins_json(&second) {
@@ -120,13 +122,13 @@ fn items(
     Ok((items, text.is_as_long))
 }
 
-/// How compressed files begin, and what unpacks them.
+/// The magic bytes of compressed formats, and the command that decompresses each.
 const PACKED: [(&[u8], &str); 2] = [(b"\x1f\x8b", "gunzip -c"), (b"\x28\xb5\x2f\xfd", "zstd -dc")];
 
-/// How Excel's own files begin.
+/// The magic bytes of Excel workbooks.
 const WORKBOOK: &[u8] = b"PK\x03\x04";
 
-/// The next line that is not blank, which is added to `head` with those before it.
+/// Returns the next non-blank line, and appends it and the skipped lines to `head`.
 fn next_line(from: &mut impl BufRead, head: &mut Vec<u8>) -> io::Result<Vec<u8>> {
     loop {
         let start = head.len();
@@ -138,7 +140,8 @@ fn next_line(from: &mut impl BufRead, head: &mut Vec<u8>) -> io::Result<Vec<u8>>
     }
 }
 
-/// Whether an object begins here, or an array of them. A table's column may be called `[id]`.
+/// Returns whether a line starts a JSON object or an array of objects. A table column may be named
+/// `[id]`, so `[` is not enough.
 fn begins_json(line: &[u8]) -> bool {
     match line.trim_ascii_start() {
         [b'{', ..] => true,
@@ -149,19 +152,19 @@ fn begins_json(line: &[u8]) -> bool {
 
 fn no_columns(name: &str, names: &[String]) -> Failure {
     let source = if name == STDIN { "-".to_owned() } else { quoted(name) };
-    Failure::usage(format!("{name} is a table: say which column holds the keys"))
-        .why(format!("its columns are: {}", names.join(", ")))
+    Failure::usage(format!("{name} is a table; use --key to select the key column"))
+        .why(format!("available columns: {}", names.join(", ")))
         .state("nothing was loaded")
         .advice(format!("kvctl load {source} --key {}", quoted(&names[0])))
 }
 
-/// The keys of a JSON source.
+/// An iterator over the keys of a JSON source.
 struct Lines<R> {
     objects: Objects<R>,
     columns: Option<Columns>,
-    /// What was read to see whether it belongs to the one before.
+    /// A lookahead item, read to check whether it belongs to the previous key.
     ahead: Option<Result<Item, Failure>>,
-    /// The key of the line before, if that line is lost.
+    /// The key of the previous line, if that line was invalid.
     lost: Option<Bytes>,
 }
 
@@ -176,7 +179,7 @@ impl<R: BufRead> Lines<R> {
         }
         let piece = self.objects.next().map_err(|error| {
             let what = format!("line {}: {error}", self.objects.line);
-            Failure::usage(what).state("everything before it was loaded")
+            Failure::usage(what).state("all earlier lines were loaded")
         });
         piece.transpose().map(|piece| piece.map(|piece| item(&piece, self.columns.as_ref())))
     }
@@ -191,7 +194,7 @@ impl<R: BufRead> Iterator for Lines<R> {
             failed => return Some(failed),
         };
         let before = std::mem::replace(&mut self.lost, lost(&item));
-        // Only a dump has siblings, and all of one key have the same context.
+        // Only dumps contain siblings, and all siblings of a key have the same context.
         if item.context.is_none() {
             return Some(Ok(item));
         }
@@ -200,7 +203,7 @@ impl<R: BufRead> Iterator for Lines<R> {
             match next {
                 Ok(next) if is_sibling(&item, &next) => join(&mut item, next),
                 other => {
-                    // Whatever comes where the source breaks off is lost with its key.
+                    // At a read error, the key of the following line is unknown.
                     let lost = other.as_ref().map_or(Some(NO_KEY), lost);
                     item.is_all &= !lost.is_some_and(|lost| may_be_sibling(&item, &lost));
                     self.ahead = Some(other);
@@ -212,10 +215,10 @@ impl<R: BufRead> Iterator for Lines<R> {
     }
 }
 
-/// Stands for a key that cannot be read.
+/// Placeholder for an unreadable key.
 const NO_KEY: Bytes = Bytes::new();
 
-/// The key of a line of which nobody can tell whose sibling it is.
+/// Returns the key of an invalid line that has no context and so cannot be matched to its siblings.
 fn lost(item: &Item) -> Option<Bytes> {
     (matches!(item.values, Values::Bad(_)) && item.context.is_none()).then(|| item.key.clone())
 }
@@ -228,7 +231,8 @@ fn is_sibling(item: &Item, next: &Item) -> bool {
     item.key == next.key && item.context == next.context
 }
 
-/// Takes a sibling in. If one is bad all are: the rest alone would replace it.
+/// Adds a sibling to an item. One invalid sibling invalidates the item, because loading only the
+/// others would replace it.
 fn join(item: &mut Item, next: Item) {
     item.source_bytes += next.source_bytes;
     item.unknown_fields.extend(next.unknown_fields);
@@ -236,7 +240,7 @@ fn join(item: &mut Item, next: Item) {
         (Values::Here(values), Values::Here(more)) => {
             values.extend(more);
             if values.len() > SIBLINGS_MAX || item.source_bytes > SIBLINGS_BYTES_MAX {
-                let what = "more values of one key than any keyspace takes";
+                let what = "the key's siblings exceed the maximum count or total size";
                 item.values = Values::Bad(Failure::usage(what));
             }
         }
@@ -248,7 +252,7 @@ fn join(item: &mut Item, next: Item) {
     }
 }
 
-/// An object as `dump` prints it, or with plain text.
+/// A JSON object in the format of `dump`, or with a plain-text key and value.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Line<'a> {
@@ -330,7 +334,7 @@ fn of_dump(piece: &Piece, unknown_fields: &mut Vec<String>) -> Result<Parsed, Fa
     let of = |plain: Option<&RawValue>, b64: Option<&RawValue>, name: &str| match (plain, b64) {
         (Some(plain), None) => Ok(text_of(plain)?.into_owned().into_bytes()),
         (None, Some(b64)) => from_base64(&text_of(b64)?),
-        _ => Err(Failure::usage(format!("one of {name} and {name}_b64 is needed"))),
+        _ => Err(Failure::usage(format!("exactly one of {name} and {name}_b64 is required"))),
     };
     let within = |failure: Failure| Failure::usage(format!("line {}: {failure}", piece.line));
     let key = of(line.key, line.key_b64, "key").and_then(key::check).map_err(within)?;
@@ -346,16 +350,16 @@ fn of_dump(piece: &Piece, unknown_fields: &mut Vec<String>) -> Result<Parsed, Fa
     }
 }
 
-/// An object with fields of somebody's own.
+/// Parses an object with user-defined field names.
 fn of_row(piece: &Piece, columns: &Columns) -> Result<Parsed, Failure> {
     let fields: BTreeMap<Cow<str>, Option<&RawValue>> = parse(piece)?;
     let of = |name: &str| match fields.get(name) {
         Some(Some(found)) => text_of(found).map(|text| text.into_owned().into_bytes()),
         found => {
-            let what = if found.is_some() { "has nothing in" } else { "has no" };
+            let what = if found.is_some() { "has a null" } else { "has no" };
             let names: Vec<&str> = fields.keys().map(AsRef::as_ref).collect();
             Err(Failure::usage(format!("line {}: the object {what} field {name}", piece.line))
-                .why(format!("its fields are: {}", names.join(", "))))
+                .why(format!("available fields: {}", names.join(", "))))
         }
     };
     let key = key::check(of(&columns.key)?)?;
@@ -375,7 +379,7 @@ fn parse<'a, T: Deserialize<'a>>(piece: &'a Piece) -> Result<T, Failure> {
     })
 }
 
-/// What a JSON value says: a string its letters, all else what is written there.
+/// Returns the contents of a JSON string, or the source text of any other JSON value.
 fn text_of(value: &RawValue) -> Result<Cow<'_, str>, Failure> {
     let text = value.get();
     match text.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) {
@@ -397,7 +401,7 @@ mod tests {
         items.map(Result::unwrap).collect()
     }
 
-    /// `key=value+value` of each item, with `…` if there may be more, or that it is bad.
+    /// Formats each item as `key=value+value`, with `…` if there may be more values, or as `bad`.
     fn shown(items: &[Item]) -> Vec<String> {
         let shown = |item: &Item| match &item.values {
             Values::Here(values) => {

@@ -9,21 +9,21 @@ use proto::format::counted;
 use serde::Serializer;
 use std::io::{self, BufRead, Read};
 
-/// What separates columns where commas are decimal points, and elsewhere. A table has the one by
-/// which its first line has the wanted columns.
+/// The supported column separators. Semicolons are common in locales that use a decimal comma. The
+/// separator chosen is the one that splits the header into the requested columns.
 const SEPARATORS: [u8; 4] = [b',', b';', b'\t', b'|'];
 
-/// The rows of a table as keys and values.
+/// An iterator that yields the rows of a table as keys and values.
 pub(super) struct Table<R> {
     rows: Rows<R>,
     names: Vec<String>,
     key: usize,
-    /// None: the whole row, as a JSON object.
+    /// Index of the value column. If `None`, the value is the whole row as a JSON object.
     value: Option<usize>,
 }
 
 impl<R: BufRead> Table<R> {
-    /// Reads the names of the columns.
+    /// Creates a reader and parses the header row.
     pub(super) fn new(source: R, columns: &Columns) -> Result<Self, Failure> {
         let mut rows = Rows::new(source);
         let unreadable = |error: io::Error| Failure::usage(format!("line 1: {error}"));
@@ -35,14 +35,14 @@ impl<R: BufRead> Table<R> {
             let mut found = (0..names.len()).filter(|at| names[*at] == wanted);
             match (found.next(), found.next()) {
                 (Some(at), None) => Ok(at),
-                (None, _) => Err(wrong_names(&first, &format!("names no column {wanted}"), &names)),
-                _ => Err(wrong_names(&first, &format!("names two columns {wanted}"), &names)),
+                (None, _) => Err(wrong_names(&first, &format!("has no column named {wanted}"), &names)),
+                _ => Err(wrong_names(&first, &format!("has more than one column named {wanted}"), &names)),
             }
         };
         let key = find(&columns.key)?;
         let value = columns.value.as_deref().map(find).transpose()?;
         if value.is_none() {
-            // One of two fields of one name would be lost.
+            // Reject duplicate column names, because the JSON object would keep only one of them.
             names
                 .iter()
                 .filter(|name| !name.is_empty())
@@ -59,8 +59,8 @@ impl<R: BufRead> Table<R> {
             let begin = shown(fields[0]);
             let there = counted(fields.len() as u64, "field");
             let wanted = counted(named as u64, "column");
-            let what = format!("{there}, but the table has {wanted}; the first is {begin}");
-            return Err(wrong(what).why("a field with a line break in it needs quotes round it"));
+            let what = format!("found {there}, but the table has {wanted}; the first field is {begin}");
+            return Err(wrong(what).why("a field that contains a line break must be quoted"));
         }
         let unnamed = |at: usize| self.names.get(at).is_none_or(String::is_empty);
         let stray = (0..fields.len()).find(|at| unnamed(*at) && !is_blank(fields[*at]));
@@ -68,15 +68,15 @@ impl<R: BufRead> Table<R> {
             let what = format!("{} is in column {}, which has no name", shown(fields[at]), at + 1);
             let separator = self.rows.separator as char;
             return Err(
-                wrong(what).why(format!("a field with {separator:?} in it needs quotes round it"))
+                wrong(what).why(format!("a field that contains {separator:?} must be quoted"))
             );
         }
         let text = |at: usize| {
-            // A row may end before a column without a name.
+            // A row may omit trailing unnamed columns.
             let field = fields.get(at).copied().unwrap_or_default();
             std::str::from_utf8(field).map_err(|_| {
                 wrong(format!("{} is not UTF-8", shown(field)))
-                    .why("save the table as UTF-8, or change it: iconv -f WINDOWS-1252 -t UTF-8")
+                    .why("save the table as UTF-8, or convert it: iconv -f WINDOWS-1252 -t UTF-8")
             })
         };
         let key = text(self.key)?;
@@ -105,11 +105,11 @@ impl<R: BufRead> Iterator for Table<R> {
                 Err(error) => {
                     let what = format!("line {}: {error}", self.rows.begun);
                     return Some(
-                        Err(Failure::usage(what).state("everything before it was loaded")),
+                        Err(Failure::usage(what).state("all earlier lines were loaded")),
                     );
                 }
             };
-            // Spreadsheets save rows that were used once.
+            // Spreadsheets export blank rows that once had content.
             if row.fields().all(is_blank) {
                 continue;
             }
@@ -132,13 +132,13 @@ impl<R: BufRead> Iterator for Table<R> {
     }
 }
 
-/// The columns that a table's first line names.
+/// Returns the column names in a table's header line.
 pub(super) fn columns_of(line: &[u8]) -> Vec<String> {
     let split = SEPARATORS.map(|separator| names(line, separator));
     split.into_iter().max_by_key(Vec::len).unwrap_or_default()
 }
 
-/// The separator that Excel has declared in a line above the columns: `sep=;`.
+/// Returns the separator declared by an Excel `sep=;` line above the header.
 pub(super) fn declared(line: &[u8]) -> Option<u8> {
     match line.trim_ascii_end() {
         [b's' | b'S', b'e' | b'E', b'p' | b'P', b'=', separator] => Some(*separator),
@@ -153,7 +153,7 @@ fn names(line: &[u8], separator: u8) -> Vec<String> {
     row.fields().map(name).collect()
 }
 
-/// A column's name without the spaces that nobody sees.
+/// Normalizes the whitespace in a column name and removes byte order marks.
 fn name(field: &[u8]) -> String {
     let text = String::from_utf8_lossy(field);
     let words: Vec<&str> = text.split(|c: char| c.is_whitespace() || c == '\u{feff}').collect();
@@ -162,7 +162,7 @@ fn name(field: &[u8]) -> String {
 
 fn wrong_names(first: &Row, what: &str, names: &[String]) -> Failure {
     Failure::usage(format!("line {} {what}", first.line.max(1)))
-        .why(format!("it has to name the columns, and it reads: {}", names.join(", ")))
+        .why(format!("the first line must name the columns; found: {}", names.join(", ")))
         .state("nothing was loaded")
 }
 
@@ -170,7 +170,7 @@ fn is_blank(field: &[u8]) -> bool {
     field.trim_ascii().is_empty()
 }
 
-/// A field as a message shows it.
+/// Quotes and truncates a field for an error message.
 fn shown(field: &[u8]) -> String {
     const SHOWN: usize = 40;
     let start = &field[..field.len().min(SHOWN)];
@@ -178,13 +178,13 @@ fn shown(field: &[u8]) -> String {
     format!("\"{}{more}\"", key::show(start))
 }
 
-/// One row: its fields one behind the other, and where each ends.
+/// One row, stored as its concatenated fields and their end offsets.
 #[derive(Debug, Default)]
 struct Row {
     line: u64,
     text: Vec<u8>,
     ends: Vec<usize>,
-    /// Bytes of the source.
+    /// The row's length in the source, in bytes.
     length: u64,
 }
 
@@ -195,19 +195,19 @@ impl Row {
     }
 }
 
-/// Cuts a table into rows. Lines are counted here, and a quote that is never closed is noticed:
-/// it would take the rest of the table into one field.
+/// A reader that splits a table into rows. It counts lines and detects an unclosed quote, which
+/// would otherwise turn the rest of the table into one field.
 struct Rows<R> {
     source: R,
     parser: csv_core::Reader,
     separator: u8,
-    /// What ends a line.
+    /// The line terminator.
     newline: u8,
-    /// The last line read, and how much of it was used.
+    /// The last line read, of which `used` bytes have been consumed.
     text: Vec<u8>,
     used: usize,
     line: u64,
-    /// Where the last row begins.
+    /// The line on which the last row starts.
     begun: u64,
 }
 
@@ -230,15 +230,15 @@ impl<R: BufRead> Rows<R> {
         self.parser = csv_core::ReaderBuilder::new().delimiter(separator).build();
     }
 
-    /// Finds out by the first line what separates lines and columns.
+    /// Detects the line terminator and the column separator from the first line.
     fn begin(&mut self, columns: &Columns) -> io::Result<()> {
         let head = self.source.fill_buf()?;
-        // Old Macs end lines with a return alone.
+        // Classic Mac OS files end lines with a carriage return only.
         if head.contains(&b'\r') && !head.contains(&b'\n') {
             self.newline = b'\r';
         }
         while self.text[self.used..].trim_ascii().is_empty() && self.advance()? {}
-        // Excel's own way to say it.
+        // Excel can declare the separator explicitly.
         if let Some(separator) = declared(&self.text) {
             self.used = self.text.len();
             self.separated_by(separator);
@@ -251,13 +251,13 @@ impl<R: BufRead> Rows<R> {
             let names = names(&self.text, *separator);
             (wanted.iter().filter(|name| names.contains(name)).count(), names.len())
         };
-        // Of equals the first: `max_by_key` takes the last.
+        // Reverse so that the first separator wins a tie, because `max_by_key` returns the last.
         let separator = SEPARATORS.iter().rev().max_by_key(|separator| rank(separator)).copied();
         self.separated_by(separator.unwrap_or(b','));
         Ok(())
     }
 
-    /// The next row, or nothing at the end.
+    /// Returns the next row, or `None` at the end of the input.
     fn next(&mut self) -> io::Result<Option<Row>> {
         let mut row = Row::default();
         let (mut length, mut fields) = (0, 0);
@@ -266,7 +266,7 @@ impl<R: BufRead> Rows<R> {
                 if row.line == 0 {
                     return Ok(None);
                 }
-                return Err(io::Error::other("a quote that is opened here is never closed"));
+                return Err(io::Error::other("the quote opened on this line is never closed"));
             }
             if row.line == 0 {
                 let rest = &self.text[self.used..];
@@ -293,13 +293,13 @@ impl<R: BufRead> Rows<R> {
             }
             if length > TEXT_BYTES_MAX {
                 return Err(io::Error::other(
-                    "a row longer than any value: is a quote not closed?",
+                    "the row exceeds the maximum value size; check for an unclosed quote",
                 ));
             }
         }
     }
 
-    /// Reads one more line; false at the end.
+    /// Reads the next line. Returns false at the end of the input.
     fn advance(&mut self) -> io::Result<bool> {
         self.text.clear();
         self.used = 0;
@@ -310,10 +310,10 @@ impl<R: BufRead> Rows<R> {
         }
         self.line += 1;
         if self.text.len() > TEXT_BYTES_MAX {
-            return Err(io::Error::other("a line longer than any value"));
+            return Err(io::Error::other("the line exceeds the maximum value size"));
         }
         if !self.text.ends_with(&[self.newline]) {
-            // The last line ends like any other.
+            // Terminate the last line so that it is parsed like any other.
             self.text.push(self.newline);
         }
         Ok(true)
@@ -332,7 +332,7 @@ mod tests {
         Columns { key: key.to_owned(), value }
     }
 
-    /// Keys, values and lines; what is wrong in words.
+    /// Reads a table into keys, values and line numbers, with errors as strings.
     fn read(text: &[u8], columns: &Columns) -> Result<Vec<Read>, String> {
         let table = Table::new(text, columns).map_err(|failure| failure.to_string())?;
         let string = |bytes: &Bytes| String::from_utf8(bytes.to_vec()).unwrap();
@@ -421,13 +421,13 @@ mod tests {
         for (text, expected) in [
             (
                 "id,name\n1,a\n2\n3,c",
-                "line 3: 1 field, but the table has 2 columns; the first is \"2\"",
+                "line 3: found 1 field, but the table has 2 columns; the first field is \"2\"",
             ),
             (
                 "id,name\n1,a\n2,Berlin, Ost\n3,c",
                 "line 3: \" Ost\" is in column 3, which has no name",
             ),
-            ("id,name\n1,a\n,b\n3,c", "line 3: a key must have at least one byte"),
+            ("id,name\n1,a\n,b\n3,c", "line 3: a key must not be empty"),
         ] {
             let read = read(text.as_bytes(), &name_is_value).unwrap();
             assert_eq!((read.len(), &read[1]), (3, &Err(expected.to_owned())));
@@ -437,19 +437,19 @@ mod tests {
         let open = read(b"id,name\n1,a\n2,\"b\n3,c\n4,d\n", &name_is_value).unwrap();
         assert_eq!(
             open.last().unwrap(),
-            &Err("line 3: a quote that is opened here is never closed".to_owned())
+            &Err("line 3: the quote opened on this line is never closed".to_owned())
         );
         assert_eq!(open.len(), 2);
         for (text, expected) in [
-            ("Users 2026\n\nid,name\n1,a\n", "line 1 names no column id"),
-            ("id,name,name\n1,a,b\n", "line 1 names two columns name"),
-            ("", "line 1 names no column id"),
+            ("Users 2026\n\nid,name\n1,a\n", "line 1 has no column named id"),
+            ("id,name,name\n1,a,b\n", "line 1 has more than one column named name"),
+            ("", "line 1 has no column named id"),
         ] {
             assert_eq!(read(text.as_bytes(), &name_is_value), Err(expected.to_owned()));
         }
         assert!(
             read(b"id,x,x\n1,a,b\n", &columns("id", "")).is_err(),
-            "one of the two would be lost"
+            "duplicate column names must be rejected"
         );
     }
 }

@@ -13,7 +13,7 @@ use proto::v1::{Conflicts, Keyspace, Mode};
 /// The destination keyspace and the clock of its cluster.
 pub(super) struct Target {
     pub keyspace: Keyspace,
-    /// How far the cluster's clock is ahead of the local one. Expiry times are in cluster time.
+    /// Offset of the cluster's clock from the local clock. Expiry times are in cluster time.
     clock_offset_ms: i64,
 }
 
@@ -26,7 +26,7 @@ impl Target {
         let clock_offset_ms = view.observed_at_ms.wrapping_sub(local_ms) as i64;
         let mut keyspaces = view.keyspaces.into_iter().filter_map(|view| view.keyspace);
         let keyspace = keyspaces.find(|keyspace| keyspace.name == name).ok_or_else(|| {
-            Failure::new(Exit::NotFound, "KEYSPACE_UNKNOWN", format!("there is no keyspace {name}"))
+            Failure::new(Exit::NotFound, "KEYSPACE_UNKNOWN", format!("keyspace {name} does not exist"))
                 .state("nothing was loaded")
                 .advice("kvctl keyspaces list")
         })?;
@@ -37,19 +37,21 @@ impl Target {
         self.keyspace.mode() == Mode::Linearizable
     }
 
-    /// Whether a key can hold several values. Otherwise every put replaces the stored value.
+    /// Returns whether a key can hold several values. Otherwise every put replaces the stored
+    /// value.
     pub(super) fn keeps_siblings(&self) -> bool {
         !self.is_linearizable() && self.keyspace.conflicts() != Conflicts::Newest
     }
 
-    /// The error for a key that would need several values in a keyspace that holds one.
+    /// Returns the error for a key that would need several values in a keyspace that holds only
+    /// one.
     pub(super) fn siblings_unsupported(&self, key: &[u8], source_values: usize) -> Failure {
         let (key, name) = (key::show(key), &self.keyspace.name);
         let what = format!("{key} needs several values, but keyspace {name} holds one per key");
         let (why, advice) = match source_values {
             1 => (
-                "the key has another value, which --on-conflict sibling or an unreadable \
-                 neighbouring line requires keeping"
+                "the key already has another value, which must be kept because of --on-conflict \
+                 sibling or an unreadable adjacent line"
                     .to_owned(),
                 "fix any unreadable line, then use --on-conflict replace or --on-conflict skip",
             ),
@@ -65,12 +67,12 @@ impl Target {
             .advice(advice)
     }
 
-    /// The current time on the cluster's clock, in Unix milliseconds.
+    /// Returns the current time on the cluster's clock, in Unix milliseconds.
     pub(super) fn now_ms(&self) -> u64 {
         now_ms().saturating_add_signed(self.clock_offset_ms)
     }
 
-    /// The `ttl_ms` field of a put that is sent now.
+    /// Returns the `ttl_ms` field for a put that is sent now.
     pub(super) fn ttl_ms(&self, expiry: Expiry) -> Option<u64> {
         let ttl_ms = expiry.ttl_ms(self.now_ms());
         match (expiry, self.keyspace.ttl_max_ms) {
