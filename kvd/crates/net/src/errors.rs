@@ -1,5 +1,6 @@
-//! Every error a client can see: what happened, why, in what state things are, what to try.
-//! Made here and nowhere else. What to try is a line each: a command that runs as it stands, or words.
+//! Constructors for the errors that clients receive. Each error states what failed, why, the
+//! resulting state and what to try. Each line of advice is either prose or a command that can be
+//! run as written.
 
 use bytes::Bytes;
 use kvd_core::key::KeyError;
@@ -12,7 +13,7 @@ use proto::shell::{self, quoted};
 use proto::ttl;
 use proto::v1::{ErrorCode, ErrorDetail, Outcome, ReplicaAnswer, Sibling};
 
-/// A failed request. Boxed: an error is rare, and large.
+/// The error of a failed request. It is boxed because errors are large and rare.
 pub type Failure = Box<ErrorDetail>;
 
 fn failure(code: ErrorCode, what: impl Into<String>, why: impl Into<String>) -> Failure {
@@ -23,12 +24,12 @@ fn failure(code: ErrorCode, what: impl Into<String>, why: impl Into<String>) -> 
 fn not_applied(mut failure: Failure) -> Failure {
     failure.outcome = Outcome::NotApplied.into();
     if failure.state.is_empty() {
-        failure.state = "nothing was stored".into();
+        failure.state = "no data was written".into();
     }
     failure
 }
 
-/// A key as people are told it: of a long one the ends.
+/// Formats a key for messages. A long key is shortened to its beginning and end.
 pub fn key_text(key: &[u8]) -> String {
     const SHOWN_MAX: usize = 128;
     match key.len() {
@@ -40,80 +41,83 @@ pub fn key_text(key: &[u8]) -> String {
     }
 }
 
-/// The node has no cluster.
+/// Returns the error for a node that does not belong to a cluster yet.
 pub fn blank() -> Failure {
     let mut blank = failure(
         ErrorCode::Blank,
-        "this node has not been given a cluster",
-        "a kvd starts blank and waits, so that one which lost its disk never invents a new cluster",
+        "this node does not belong to a cluster yet",
+        "a new node waits to be initialized or added, so that a node that lost its disk never \
+         forms a new cluster by accident",
     );
     blank.advice = shell::INIT.into();
     not_applied(blank)
 }
 
-/// The node is on its way out.
+/// Returns the error for a node that is shutting down.
 pub fn draining() -> Failure {
     let mut draining = failure(ErrorCode::Draining, "this node is shutting down", "");
-    draining.advice = "another node".into();
+    draining.advice = "retry on another node".into();
     not_applied(draining)
 }
 
-/// The node ended while it was at what an operator asked for.
+/// Returns the error for an admin request that was interrupted by the node shutting down.
 pub fn stopped_midway() -> Failure {
-    let mut stopped = failure(ErrorCode::Draining, "this node shut down", "it was at work on this");
+    let mut stopped = failure(ErrorCode::Draining, "this node shut down", "the request was still in progress");
     stopped.outcome = Outcome::Unknown.into();
-    stopped.state = "it may be done, and may not (outcome: unknown)".into();
+    stopped.state = "the operation may or may not have completed (outcome: unknown)".into();
     stopped.advice =
-        "see by another node whether it is done, and if not say it again\nkvctl ops list".into();
+        "check on another node whether the operation completed, and retry if it did not\nkvctl \
+         ops list".into();
     stopped
 }
 
-/// An operator wants the node to take no client requests.
+/// Returns the error for a node that an operator has drained of client requests.
 pub fn drained(name: &str) -> Failure {
     let mut draining =
-        failure(ErrorCode::Draining, format!("{name} is drained"), "an operator wants it so");
+        failure(ErrorCode::Draining, format!("{name} is drained"), "an operator has stopped it from accepting client requests");
     draining.advice = format!("kvctl nodes undrain {}", quoted(name));
     not_applied(draining)
 }
 
-/// Too much at once.
+/// Returns the error for a request that was rejected because the node is overloaded.
 pub fn overloaded(why: &str) -> Failure {
     let mut overloaded = failure(ErrorCode::Overloaded, "this node is overloaded", why);
-    overloaded.advice = "again in a moment, or another node".into();
+    overloaded.advice = "retry after a short delay, or use another node".into();
     not_applied(overloaded)
 }
 
-/// The coordinator's disk is past its watermark.
+/// Returns the error for a write whose coordinator has passed its disk usage watermark.
 pub fn disk_full(name: &str) -> Failure {
-    let why = "its disk is full, or all but; gets, deletes and repair go on";
-    let mut full = failure(ErrorCode::DiskFull, format!("{name} takes no puts"), why);
+    let why = "its disk is full or nearly full; gets, deletes and repair still work";
+    let mut full = failure(ErrorCode::DiskFull, format!("{name} is rejecting puts"), why);
     full.advice =
-        "another node; and make room on this one's disk, it takes puts again by itself".into();
+        "use another node and free disk space on this one; it resumes accepting puts automatically".into();
     not_applied(full)
 }
 
-/// Something that should not be possible.
+/// Returns the error for an unexpected condition that indicates a bug.
 pub fn internal(what: impl Into<String>) -> Failure {
     failure(ErrorCode::Internal, what, "this is a bug in kvd")
 }
 
-/// The same failure of a request that writes nothing: it has no outcome.
+/// Converts a failure into that of a read, which has no write outcome or resulting state.
 pub fn of_a_read(mut failure: Failure) -> Failure {
     failure.outcome = Outcome::Unspecified.into();
     failure.state.clear();
     failure
 }
 
-/// The same failure of a write that may have been applied elsewhere before this one was refused.
+/// Marks a write's outcome as unknown, because an earlier attempt may have been applied on another
+/// node.
 pub fn in_doubt(mut failure: Failure) -> Failure {
     failure.outcome = Outcome::Unknown.into();
-    failure.state = "an earlier try was sent, and may surface later (outcome: unknown)".into();
+    failure.state = "an earlier attempt was sent and may still take effect (outcome: unknown)".into();
     failure.advice = RETRY.into();
     failure
 }
 
-/// The same failure of a write that the client may send again as the same one: with this context and
-/// request id.
+/// If the write's outcome is unknown, attaches the context and request ID that the client needs to
+/// retry it idempotently.
 pub fn to_be_repeated(mut failure: Failure, context: Bytes, request_id: Bytes) -> Failure {
     if failure.outcome() == Outcome::Unknown {
         (failure.context, failure.request_id) = (context, request_id);
@@ -121,77 +125,79 @@ pub fn to_be_repeated(mut failure: Failure, context: Bytes, request_id: Bytes) -
     failure
 }
 
-/// The read that precedes a write failed.
+/// Converts the failure of the read that precedes a write into the failure of that write.
 pub fn not_seen(failure: Failure) -> Failure {
     let mut unseen = not_applied(of_a_read(failure));
     unseen.what = format!("failed to read the key before writing it: {}", unseen.what);
     unseen
 }
 
-/// A key that is to be touched has not one value.
+/// Returns the error for a touch of a key that does not have exactly one value.
 pub fn not_one_value(key: &[u8], values: usize) -> Failure {
     let key = key_text(key);
     let mut failure = match values {
         0 => {
-            failure(ErrorCode::KeyUnknown, format!("there is no key {key}"), "it may have expired")
+            failure(ErrorCode::KeyUnknown, format!("key {key} does not exist"), "it may have expired")
         }
         _ => failure(
             ErrorCode::TooManySiblings,
-            format!("{key} has {values} values"),
+            format!("key {key} has {values} values"),
             "touch requires exactly one value",
         ),
     };
     if values > 1 {
         failure.advice =
-            "put one value with the context of a get, or add 0 if the key is a counter".into();
+            "resolve the siblings with a put that uses the context from a get, or add 0 if the \
+             key is a counter".into();
     }
     not_applied(failure)
 }
 
-/// Too few replicas answered to say that there is nothing to delete, and those that did have nothing.
+/// Returns the error for a delete when the replicas that responded have no value, but are too few
+/// to prove that the key is absent.
 pub fn nothing_known(key: &[u8]) -> Failure {
-    let what = format!("too few replicas of {} answer to know what to delete", key_text(key));
-    let mut unknown = failure(ErrorCode::QuorumUnmet, what, "those that do have nothing");
-    unknown.advice = "again when the replicas are back\nkvctl nodes list".into();
+    let what = format!("cannot delete {}: too few replicas responded to determine its current value", key_text(key));
+    let mut unknown = failure(ErrorCode::QuorumUnmet, what, "the replicas that responded do not have the key");
+    unknown.advice = "retry when the replicas are available\nkvctl nodes list".into();
     not_applied(unknown)
 }
 
-const RETRY: &str = "the same request again, with the same context and request id";
+const RETRY: &str = "retry the request with the same context and request ID";
 
-/// A bad key.
+/// Returns the error for an invalid key.
 pub fn key(error: &KeyError) -> Failure {
-    let mut refused = failure(ErrorCode::KeyInvalid, "the key is not allowed", error.to_string());
+    let mut refused = failure(ErrorCode::KeyInvalid, "invalid key", error.to_string());
     if let KeyError::NoGroup(separator) = error {
         let separator = char::from(*separator);
-        refused.advice = format!("name the group first, as in GROUP{separator}KEY");
+        refused.advice = format!("start the key with its group, as in GROUP{separator}KEY");
     }
     not_applied(refused)
 }
 
-/// A value over the keyspace's limit.
+/// Returns the error for a value that exceeds the keyspace's size limit.
 pub fn value_too_large(bytes: usize, max: u32, keyspace: &str) -> Failure {
-    let why = format!("keyspace {keyspace} allows {max} bytes, this value has {bytes}");
+    let why = format!("keyspace {keyspace} allows at most {max} bytes, but the value has {bytes}");
     let mut large = failure(ErrorCode::ValueTooLarge, "the value is too large", why);
-    large.advice = "split the value, or keep it elsewhere and store where it is".into();
+    large.advice = "split the value, or store it elsewhere and keep a reference to it in kvd".into();
     not_applied(large)
 }
 
-/// R or W that cannot be.
+/// Returns the error for an invalid R or W.
 pub fn quorum_invalid(error: &QuorumError) -> Failure {
-    not_applied(failure(ErrorCode::QuorumInvalid, "the quorum is not possible", error.to_string()))
+    not_applied(failure(ErrorCode::QuorumInvalid, "invalid quorum", error.to_string()))
 }
 
-/// An argument that is wrong in another way.
+/// Returns the error for an invalid argument that has no more specific error code.
 pub fn argument(what: &str, why: impl Into<String>) -> Failure {
     not_applied(failure(ErrorCode::ArgumentInvalid, what, why))
 }
 
-/// The layout has no such keyspace.
+/// Returns the error for a keyspace that does not exist in the layout.
 pub fn keyspace_unknown(name: &str, layout: &Layout) -> Failure {
     let known: Vec<&str> = layout.keyspaces().values().map(|it| it.name.as_str()).collect();
-    let why = format!("the cluster has {}", known.join(", "));
+    let why = format!("existing keyspaces: {}", known.join(", "));
     let mut unknown =
-        failure(ErrorCode::KeyspaceUnknown, format!("there is no keyspace {name:?}"), why);
+        failure(ErrorCode::KeyspaceUnknown, format!("keyspace {name:?} does not exist"), why);
     unknown.advice = match layout.members().len() {
         _ if !is_name(name) => "kvctl keyspaces list".into(),
         few @ ..3 => format!("kvctl keyspaces create {name} --n {few}"),
@@ -200,30 +206,30 @@ pub fn keyspace_unknown(name: &str, layout: &Layout) -> Failure {
     not_applied(unknown)
 }
 
-/// The keyspace is there already.
+/// Returns the error for an attempt to create a keyspace that already exists.
 pub fn keyspace_exists(name: &str) -> Failure {
     let mut exists =
-        failure(ErrorCode::KeyspaceExists, format!("keyspace {name:?} exists already"), "");
-    exists.state = "it was not changed".into();
+        failure(ErrorCode::KeyspaceExists, format!("keyspace {name:?} already exists"), "");
+    exists.state = "the existing keyspace was not changed".into();
     exists.advice = format!("kvctl keyspaces show {}", quoted(name));
     not_applied(exists)
 }
 
-/// A layout that cannot be.
+/// Returns the error for a change that would produce an invalid layout.
 pub fn layout_refused(error: &LayoutError) -> Failure {
     match error {
         LayoutError::KeyspaceExists { name } => keyspace_exists(name),
-        other => argument("the layout would not be valid", other.to_string()),
+        other => argument("the change would produce an invalid layout", other.to_string()),
     }
 }
 
-/// A new keyspace wants more copies than there are nodes.
+/// Returns the error for a new keyspace whose replication factor exceeds the number of nodes.
 pub fn too_few_nodes(wanted: &Keyspace, nodes: u8) -> Failure {
-    let why = format!("N={} needs {} nodes, the cluster has {nodes}", wanted.n, wanted.n);
-    let what = format!("keyspace {} cannot be made", wanted.name);
+    let why = format!("N={} requires {} nodes, but the cluster has {nodes}", wanted.n, wanted.n);
+    let what = format!("cannot create keyspace {}", wanted.name);
     let mut few = failure(ErrorCode::ArgumentInvalid, what, why);
     few.advice = format!("kvctl keyspaces create {} --n {nodes}", quoted(&wanted.name));
-    // All else is to be as it was wanted, as far as so few nodes can.
+    // The suggested command keeps the other requested settings, capped at the number of nodes.
     let majority = |n: u8| n / 2 + 1;
     for (flag, asked) in [("--r", wanted.r), ("--w", wanted.w)] {
         if asked != majority(wanted.n) && asked.min(nodes) != majority(nodes) {
@@ -244,29 +250,29 @@ pub fn too_few_nodes(wanted: &Keyspace, nodes: u8) -> Failure {
     not_applied(few)
 }
 
-/// A context that is refused.
+/// Returns the error for an invalid causal context.
 pub fn context(error: &ContextError) -> Failure {
     let code = match error {
         ContextError::Mismatch(_) => ErrorCode::ContextMismatch,
         _ => ErrorCode::ContextInvalid,
     };
-    let mut refused = failure(code, "the context is refused", error.to_string());
-    refused.advice = "read the key again and use the context that comes with it".into();
+    let mut refused = failure(code, "invalid causal context", error.to_string());
+    refused.advice = "read the key again and use the context returned with it".into();
     not_applied(refused)
 }
 
 const NOT_A_NUMBER_ADVICE: &str = "get the key to check its value; a put replaces it";
 
-/// A write that the coordinator refused because of what the key holds.
+/// Returns the error for a write that the coordinator rejected because of the key's current state.
 pub fn write_refused(refused: &WriteRefused) -> Failure {
     let (code, advice) = match refused {
         WriteRefused::TooManySiblings(_) => (
             ErrorCode::TooManySiblings,
-            "get the key and put the merged value with the context that came with it",
+            "get the key, merge its values, and put the result with the returned context",
         ),
         WriteRefused::TooLarge(_) => (
             ErrorCode::ObjectTooLarge,
-            "get the key and put one value with the context that came with it",
+            "get the key and put a single value with the returned context",
         ),
         WriteRefused::NoNumber => (ErrorCode::NotANumber, NOT_A_NUMBER_ADVICE),
         WriteRefused::NotOneValue(values) => return not_one_value(b"", *values),
@@ -276,78 +282,82 @@ pub fn write_refused(refused: &WriteRefused) -> Failure {
         ),
         WriteRefused::TooManyExpired => (
             ErrorCode::TooManySiblings,
-            "put the key without a context to replace all its values, or wait for the replicas",
+            "put the key without a context to replace all its values, or wait until all replicas \
+             are available",
         ),
-        WriteRefused::NeedsRead => (ErrorCode::Overloaded, "send the write again"),
+        WriteRefused::NeedsRead => (ErrorCode::Overloaded, "retry the write"),
     };
-    let mut detail = failure(code, "the write is refused", refused.to_string());
+    let mut detail = failure(code, "the write was rejected", refused.to_string());
     detail.advice = advice.into();
     not_applied(detail)
 }
 
-/// This node's copy of a key failed its checksum.
+/// Returns the error for a local copy of a key that failed checksum verification.
 pub fn checksum_failed() -> Failure {
     failure(
         ErrorCode::RecordBad,
-        "the copy failed its checksum",
-        "it counts as absent, has no vote, and is healed from the other replicas",
+        "this node's copy of the key failed checksum verification",
+        "the copy is treated as missing, does not count toward read quorums, and will be \
+         repaired from the other replicas",
     )
 }
 
-/// This node's storage has stopped. A write in flight may or may not be on its disk.
+/// Returns the error for a node whose storage has stopped. An in-flight write may or may not have
+/// reached its disk.
 pub fn storage_stopped(why: &str) -> Failure {
     let mut stopped = failure(ErrorCode::StorageFailed, "this node's storage has stopped", why);
     stopped.outcome = Outcome::Unknown.into();
-    stopped.state = "the node no longer votes, and exits".into();
-    stopped.advice = "another node; and look at this one's disk".into();
+    stopped.state = "the node no longer takes part in quorums and will exit".into();
+    stopped.advice = "use another node, and check this node's disk".into();
     stopped
 }
 
-/// The storage writer stopped before it answered a write.
+/// Returns the error for a write that the storage writer dropped when it stopped.
 pub fn storage_dropped() -> Failure {
-    storage_stopped("it dropped a write")
+    storage_stopped("the storage writer exited before completing the write")
 }
 
-/// A replica's copy is damaged, and cannot be healed now.
+/// Returns the error for a corrupt copy that cannot be repaired at the moment.
 pub fn damaged(why: impl Into<String>) -> Failure {
-    let mut damaged = failure(ErrorCode::RecordBad, "the copy is damaged", why);
-    damaged.advice = "again when the other replicas are back\nkvctl nodes list".into();
+    let mut damaged = failure(ErrorCode::RecordBad, "the stored copy of the key is corrupt", why);
+    damaged.advice = "retry when the other replicas are available\nkvctl nodes list".into();
     not_applied(damaged)
 }
 
-/// What a request that misses its quorum was.
+/// The details of a request that did not reach its quorum.
 pub struct Unmet<'a> {
-    /// `get`, `put` or `delete`.
+    /// The operation name, such as `get`, `put` or `delete`.
     pub verb: &'a str,
-    /// The key, for people.
+    /// The key to show in the error message.
     pub key: &'a [u8],
-    /// R or W.
+    /// The name of the quorum, such as R or W, and its size.
     pub quorum: (&'a str, u8),
-    /// Answers or acknowledgements so far.
+    /// The nodes that responded to the read or acknowledged the write.
     pub acks: Vec<String>,
-    /// What each replica said.
+    /// The result from each replica.
     pub replicas: Vec<ReplicaAnswer>,
-    /// How long was waited, milliseconds.
+    /// The time spent waiting for replicas, in milliseconds.
     pub waited_ms: u128,
-    /// `None` for a get.
+    /// The outcome of a write, or `None` for a get.
     pub outcome: Option<Outcome>,
 }
 
-/// R or W was not met.
+/// Returns the error for a request that did not reach its read or write quorum.
 pub fn quorum_unmet(unmet: Unmet<'_>) -> Failure {
     let Unmet { verb, key, quorum: (name, needed), acks, replicas, waited_ms, outcome } = unmet;
     let key = key_text(key);
     let got = acks.len();
-    let noun = if outcome.is_some() { "ack" } else { "answer" };
+    let noun = if outcome.is_some() { "ack" } else { "response" };
     let plural = if got == 1 { "" } else { "s" };
-    // Fallbacks that keep nothing of the key make up the number, and are no proof that it is absent.
+    // Fallbacks without the key count toward the number of responses, but cannot prove that the key
+    // is absent.
     let proves_nothing = outcome.is_none() && got >= usize::from(needed);
     let is_set = matches!(name, "R" | "W");
     let wanted = if is_set { format!("{name}={needed}") } else { format!("{name} ({needed})") };
     let mut what =
         format!("{verb} {key} needed {wanted}, got {got} {noun}{plural} in {waited_ms} ms");
     if proves_nothing {
-        what += " and none from a replica that knows whether there is anything";
+        what += " but none from a replica that can confirm whether the key exists";
     }
     let silent: Vec<String> = replicas
         .iter()
@@ -355,17 +365,18 @@ pub fn quorum_unmet(unmet: Unmet<'_>) -> Failure {
         .map(|r| format!("{} {}", r.node, r.error))
         .collect();
     let why = match silent.len() {
-        0 => "no replica failed, but the deadline passed".to_owned(),
+        0 => "no replica failed, but the deadline expired".to_owned(),
         failed => {
-            format!("{failed} of {} replicas did not answer: {}", replicas.len(), silent.join(", "))
+            format!("{failed} of {} replicas did not respond: {}", replicas.len(), silent.join(", "))
         }
     };
     let mut detail = failure(ErrorCode::QuorumUnmet, what, why);
     detail.state = match outcome {
-        Some(Outcome::NotApplied) => "nothing was stored and nothing was sent".into(),
-        Some(_) if acks.is_empty() => "it may surface later (outcome: unknown)".into(),
+        Some(Outcome::NotApplied) => "no data was written or sent to any replica".into(),
+        Some(_) if acks.is_empty() => "the write may still take effect (outcome: unknown)".into(),
         Some(_) => format!(
-            "{} kept it and it may surface later (outcome: unknown); not rolled back",
+            "the write is stored on {} and may still take effect (outcome: unknown); it was not \
+             rolled back",
             acks.join(", ")
         ),
         None => String::new(),
@@ -373,9 +384,9 @@ pub fn quorum_unmet(unmet: Unmet<'_>) -> Failure {
     detail.advice = match outcome {
         Some(Outcome::Unknown) => RETRY.into(),
         _ if proves_nothing || !is_set || matches!(verb, "add" | "touch") => {
-            "again when the replicas are back\nkvctl nodes list".into()
+            "retry when the replicas are available\nkvctl nodes list".into()
         }
-        _ => format!("again when the replicas are back, or with a lower {name}\nkvctl nodes list"),
+        _ => format!("retry when the replicas are available, or use a lower {name}\nkvctl nodes list"),
     };
     detail.outcome = outcome.unwrap_or_default().into();
     detail.acks = got as u32;
@@ -384,48 +395,53 @@ pub fn quorum_unmet(unmet: Unmet<'_>) -> Failure {
     detail
 }
 
-/// A strict get found its replicas apart and could not bring the join to a write quorum.
+/// Returns the error for a strict get that found divergent replicas and could not write the merged
+/// object to a write quorum.
 pub fn repair_unmet(key: &[u8], held: Vec<String>, w: u8, replicas: Vec<ReplicaAnswer>) -> Failure {
     let (key, got) = (key_text(key), held.len());
     let what =
-        format!("get {key} read replicas that differ, and brought them level on {got} of W={w}");
-    let why = "a strict get answers only what a write quorum holds, so that no later one misses it";
+        format!("get {key} found divergent replicas, and read repair reached only {got} of W={w}");
+    let why = "a strict get returns a value only after a write quorum stores it, so that later gets \
+         cannot miss it";
     let mut detail = failure(ErrorCode::QuorumUnmet, what, why);
-    detail.advice = "again when the replicas are back\nkvctl nodes list".into();
+    detail.advice = "retry when the replicas are available\nkvctl nodes list".into();
     (detail.acks, detail.needed, detail.replicas) = (got as u32, w.into(), replicas);
     detail
 }
 
-/// Too few replicas of a partition answered a scan that wants all or nothing; `why`: those that did
-/// not.
+/// Returns the error for a scan with `require_complete` that did not reach R replicas of a
+/// partition. `why` describes the replicas that did not respond.
 pub fn scan_unmet(partition: u32, (got, needed): (usize, u8), why: &[String]) -> Failure {
-    let what = format!("the scan needed R={needed} of partition {partition}, got {got}");
+    let what = format!("scan of partition {partition} needed R={needed}, got {got}");
     let mut detail = failure(ErrorCode::QuorumUnmet, what, why.join(", "));
     detail.advice =
-        "again when the replicas are back, or without require_complete\nkvctl nodes list".into();
+        "retry when the replicas are available, or scan without require_complete\nkvctl nodes list".into();
     (detail.acks, detail.needed) = (got as u32, needed.into());
     detail
 }
 
-/// A value may not be there for so long, or for good.
+/// Returns the error for a TTL, or a request for no expiry, that exceeds the keyspace's maximum
+/// TTL.
 pub fn ttl_too_long(keyspace: &Keyspace) -> Failure {
     let (name, most) = (&keyspace.name, ttl::text(keyspace.ttl_max_ms));
-    let why = format!("no value of keyspace {name} is there for longer than {most}");
-    let mut refused = argument("the ttl is not allowed", why);
-    refused.advice = format!("a ttl of {most} or less, or none: then it is the keyspace's");
+    let why = format!("the maximum TTL in keyspace {name} is {most}");
+    let mut refused = argument("the TTL is too long", why);
+    refused.advice = format!("use a TTL of {most} or less, or omit it to use the keyspace's default");
     refused
 }
 
-/// What only a linearizable keyspace can do.
+/// Returns the error for an operation that only linearizable keyspaces support.
 pub fn not_linearizable(keyspace: &str) -> Failure {
     let why =
-        format!("the replicas of {keyspace} keep what comes, and agree on nothing beforehand");
-    let mut refused = argument("that needs a linearizable keyspace", why);
+        format!("keyspace {keyspace} is not linearizable: its replicas accept writes without running \
+             consensus");
+    let mut refused = argument("this operation requires a linearizable keyspace", why);
     refused.advice = "kvctl keyspaces create NAME --mode linearizable".into();
     refused
 }
 
-/// Where the newest wins, of two additions one would be lost.
+/// Returns the error for an increment in a last-write-wins keyspace, which would lose one of two
+/// concurrent increments.
 pub fn no_sums(keyspace: &str) -> Failure {
     let why = "it is last-write-wins, so one of two concurrent increments would be lost";
     let mut refused = argument(&format!("keyspace {keyspace} does not support counters"), why);
@@ -433,26 +449,28 @@ pub fn no_sums(keyspace: &str) -> Failure {
     refused
 }
 
-/// There a value's time is nobody's to prolong who does not know that it is still there.
+/// Returns the error for a touch in a linearizable keyspace, where a client may extend a TTL only
+/// if it knows that the value is unchanged.
 pub fn no_touch(keyspace: &str) -> Failure {
     let why =
         format!("keyspace {keyspace} is linearizable, and another client may own the key by now");
     let mut refused = argument("linearizable keyspaces do not support touch", why);
     refused.advice =
-        "put it again, if it is unchanged: kvctl put KEY VALUE --ttl 30s --if-context CONTEXT"
+        "put the value again on condition that it is unchanged: kvctl put KEY VALUE --ttl 30s \
+         --if-context CONTEXT"
             .into();
     refused
 }
 
-/// What is there is not what a write wants there.
+/// Returns the error for a conditional write whose precondition does not match the current value.
 pub fn condition_failed(key: &[u8], current: Option<Sibling>) -> Failure {
     let key = key_text(key);
     let why = match &current {
-        None => "it has no value".to_owned(),
+        None => "the key has no value".to_owned(),
         Some(there) if there.value.len() as u64 == there.size => {
-            format!("its value is {}", key_text(&there.value))
+            format!("the current value is {}", key_text(&there.value))
         }
-        Some(there) => format!("it has a value of {} bytes", there.size),
+        Some(there) => format!("the key has a value of {} bytes", there.size),
     };
     let what = format!("precondition failed for key {key}");
     let mut failed = failure(ErrorCode::ConditionFailed, what, why);
@@ -462,13 +480,13 @@ pub fn condition_failed(key: &[u8], current: Option<Sibling>) -> Failure {
     not_applied(failed)
 }
 
-/// A get whose `If-Match` does not name the current version.
+/// Returns the error for a get whose `If-Match` header does not list the current version.
 pub fn read_condition_failed(key: &[u8]) -> Failure {
     let what = format!("precondition failed for key {}", key_text(key));
     failure(ErrorCode::ConditionFailed, what, "If-Match does not list the current ETag")
 }
 
-/// There is nothing to add to.
+/// Returns the error for an increment of a value that is not an integer or would overflow.
 pub fn not_a_number(key: &[u8]) -> Failure {
     let what = format!("cannot increment {}", key_text(key));
     let why = "its value is not a 64-bit integer, or the sum would overflow";
@@ -477,14 +495,16 @@ pub fn not_a_number(key: &[u8]) -> Failure {
     not_applied(failed)
 }
 
-/// A retry whose first attempt the register may no longer have on record.
+/// Returns the error for a retry whose first attempt may have been evicted from the key's request
+/// history.
 pub fn forgotten(key: &[u8]) -> Failure {
     let why =
         "the request is a retry, and the key's request history no longer reaches back far enough";
     undecidable(key, why)
 }
 
-/// A write whose client has since sent a request with a higher sequence number.
+/// Returns the error for a write whose client has since sent a request with a higher sequence
+/// number.
 pub fn fenced(key: &[u8]) -> Failure {
     let why =
         "the key has seen a request ID with the same first 16 digits and a higher sequence number";
@@ -502,7 +522,7 @@ fn undecidable(key: &[u8], why: &str) -> Failure {
     unknown
 }
 
-/// A write that allows fallbacks, in a keyspace that cannot use them.
+/// Returns the error for a write that requests a sloppy quorum in a linearizable keyspace.
 pub fn sloppy_in_linearizable(keyspace: &str) -> Failure {
     let why =
         format!("keyspace {keyspace} is linearizable and needs a majority of a key's replicas");
@@ -511,49 +531,55 @@ pub fn sloppy_in_linearizable(keyspace: &str) -> Failure {
     refused
 }
 
-/// A replica that lost data may have promised what it does not know of.
+/// Returns the error for a replica that lost data and may therefore have forgotten its Paxos
+/// promises.
 pub fn no_vote() -> Failure {
-    let why = "it lost data, and is not level with its replicas yet";
-    not_applied(failure(ErrorCode::RecordBad, "this node has no vote", why))
+    let why = "it lost data and is not yet in sync with the other replicas";
+    not_applied(failure(ErrorCode::RecordBad, "this node is excluded from quorums", why))
 }
 
-/// A part of the keys in their order, where they have none.
+/// Returns the error for a range or reverse scan over keys that are not stored in order.
 pub fn no_order(keyspace: &Keyspace) -> Failure {
     let name = &keyspace.name;
     let (why, advice) = match keyspace.group_by.map(char::from) {
         Some(mark) => (
             format!(
-                "only within a group of {name}: the prefix has to name one, through its {mark}"
+                "keys in keyspace {name} are ordered only within a key group, so the prefix must \
+                 include a group and its {mark} separator"
             ),
-            format!("prefix GROUP{mark}"),
+            format!("use a prefix of the form GROUP{mark}"),
         ),
         None => (
-            format!("those of {name} lie by their hash"),
-            "a keyspace whose keys lie in groups: kvctl keyspaces create NAME --group-by /".into(),
+            format!("keys in keyspace {name} are distributed by hash"),
+            "use a keyspace with key groups: kvctl keyspaces create NAME --group-by /".into(),
         ),
     };
-    let mut refused = argument("from, to and reverse need keys that lie in order", why);
+    let mut refused = argument("from, to and reverse require ordered keys", why);
     refused.advice = advice;
     refused
 }
 
-/// A put that had to be forwarded, and no replica took it.
+/// Returns the error for a forwarded write that no replica confirmed. `sent` indicates whether any
+/// replica may have received it.
 pub fn forward_failed(verb: &str, key: &[u8], why: &[String], sent: bool) -> Failure {
-    let result = if sent { "was not confirmed by any" } else { "reached no" };
+    let result = if sent { "was not confirmed by any" } else { "could not be forwarded to any" };
     let what = format!("{verb} {} {result} replica of the key", key_text(key));
     let detail = failure(ErrorCode::QuorumUnmet, what, why.join(", "));
     if sent { in_doubt(detail) } else { not_applied(detail) }
 }
 
-/// A write changes nothing as the key is now, but a replica that did not answer may make it later.
+/// Returns the error for a write that has no effect on the key's current state, but that an
+/// unresponsive replica may still apply later.
 pub fn still_held(key: &[u8]) -> Failure {
-    let what = format!("this write of {} was not made so far", key_text(key));
+    let what = format!("the write to {} has not been applied yet", key_text(key));
     let why =
-        "the replica it was given to did not answer, and may make it once the key has changed";
+        "the replica that it was forwarded to did not respond, and may still apply it after the \
+         key changes";
     in_doubt(failure(ErrorCode::QuorumUnmet, what, why))
 }
 
-/// A forwarded write arrived at a node that is no replica of its key: the layouts differ.
+/// Returns the error for a forwarded write that reached a node that is not a replica of the key,
+/// because the layouts differ.
 pub fn layout_stale() -> Failure {
     not_applied(failure(
         ErrorCode::LayoutStale,
@@ -562,121 +588,123 @@ pub fn layout_stale() -> Failure {
     ))
 }
 
-/// A replica knows replicas of the key that the coordinator does not: what it stored does not count.
+/// Returns the error for a write whose coordinator does not know all replicas of the key. The
+/// stored copy does not count toward the quorum.
 pub fn write_stale() -> Failure {
     failure(
         ErrorCode::LayoutStale,
         "the coordinator's layout is out of date",
-        "it does not know all replicas of the key",
+        "the coordinator does not know all replicas of the key",
     )
 }
 
-/// A replica is not read under that layout any more.
+/// Returns the error for a read under a layout for which this replica no longer serves reads.
 pub fn replica_closed() -> Failure {
     failure(
         ErrorCode::ReplicaClosed,
-        "the key is read from other replicas now",
+        "this replica no longer serves reads for the key",
         "the layout has changed",
     )
 }
 
-/// The node was removed from its cluster.
+/// Returns the error for a node that was removed from its cluster.
 pub fn removed(name: &str) -> Failure {
     let mut removed = failure(
         ErrorCode::Removed,
         format!("{name} was removed from this cluster"),
-        "a node that was removed never comes back as what it was",
+        "a removed node cannot rejoin with its old identity",
     );
-    removed.advice = "start it with a new, empty data directory, and add it".into();
+    removed.advice = "restart the node with a new, empty data directory, then add it to the cluster".into();
     not_applied(removed)
 }
 
-/// What a plan asks for cannot be.
+/// Returns the error for a plan that cannot be carried out.
 pub fn plan_refused(why: impl Into<String>, advice: &str) -> Failure {
-    let mut refused = failure(ErrorCode::PlanRefused, "the plan is refused", why);
+    let mut refused = failure(ErrorCode::PlanRefused, "the plan was rejected", why);
     refused.state = "nothing was changed".into();
     refused.advice = advice.into();
     refused
 }
 
-/// What a plan would do now is not what it says.
+/// Returns the error for a plan that would no longer make the changes that it describes.
 pub fn plan_stale(why: impl Into<String>) -> Failure {
-    let what = "the cluster has changed since the plan was made";
+    let what = "the cluster has changed since the plan was created";
     let mut stale = failure(ErrorCode::PlanStale, what, why);
     stale.state = "nothing was changed".into();
-    stale.advice = "make the plan anew and look at it".into();
+    stale.advice = "create a new plan and review it".into();
     stale
 }
 
-/// No such operation.
+/// Returns the error for an unknown operation.
 pub fn op_unknown(name: &str) -> Failure {
-    let why = "it never was, or it ended so long ago that it is forgotten";
-    let mut unknown = failure(ErrorCode::OpUnknown, format!("there is no operation {name:?}"), why);
+    let why = "it never existed, or it finished so long ago that it is no longer in the history";
+    let mut unknown = failure(ErrorCode::OpUnknown, format!("operation {name:?} not found"), why);
     unknown.advice = "kvctl ops list".into();
     unknown
 }
 
-/// While the replicas of a key change hands, too few are left that may be read: for a moment.
+/// Returns the transient error for a get during a layout transition, when fewer than R replicas are
+/// readable.
 pub fn too_few_readable(key: &[u8], there: u8, needed: u8) -> Failure {
-    let what = format!("get {} needed R={needed}, and {there} may be read now", key_text(key));
-    let mut few = failure(ErrorCode::QuorumUnmet, what, "its replicas are just changing");
-    few.advice = "the same again in a moment".into();
+    let what = format!("get {} needed R={needed}, but the number of readable replicas is {there}", key_text(key));
+    let mut few = failure(ErrorCode::QuorumUnmet, what, "the key's replica set is changing");
+    few.advice = "retry after a short delay".into();
     few
 }
 
-/// A message that does not belong here.
+/// Returns the error for a peer request whose sender is not a member of this cluster.
 pub fn stranger(why: impl Into<String>) -> Failure {
-    not_applied(failure(ErrorCode::Stranger, "refused: not a node of this cluster", why))
+    not_applied(failure(ErrorCode::Stranger, "request rejected: the sender is not a member of this cluster", why))
 }
 
-/// Who speaks as a node shows no node's certificate.
+/// Returns the error for a peer request whose sender did not present a node certificate.
 pub fn no_node(who: &str) -> Failure {
-    stranger(format!("{who} shows no node's certificate: it has no name {}", proto::tls::NODE_NAME))
+    stranger(format!("{who} did not present a node certificate, which must include the name {}", proto::tls::NODE_NAME))
 }
 
-/// Nobody is known without a certificate.
+/// Returns the error for a client that presented no certificate although access control is enabled.
 pub fn certificate_wanted() -> Failure {
-    let why = "this cluster knows its clients by their certificates, and none was shown";
-    let mut wanted = failure(ErrorCode::CertificateWanted, "not permitted", why);
+    let why = "this cluster requires a client certificate, and none was presented";
+    let mut wanted = failure(ErrorCode::CertificateWanted, "permission denied", why);
     wanted.advice = "kvctl --tls-cert FILE --tls-key FILE status".into();
     not_applied(wanted)
 }
 
-/// What the bearer of a certificate may not do.
+/// Returns the error for a client whose certificate lacks the required permission.
 pub fn not_permitted(name: &str, right: &str, keyspace: Option<&str>) -> Failure {
     let why = match keyspace {
-        Some(keyspace) => format!("{name} has no right to {right} in keyspace {keyspace}"),
-        None if right == "admin" => format!("{name} is no admin"),
-        None => format!("{name} is not in the access file of this node"),
+        Some(keyspace) => format!("{name} does not have {right} permission in keyspace {keyspace}"),
+        None if right == "admin" => format!("{name} does not have admin permission"),
+        None => format!("{name} is not listed in this node's access file"),
     };
-    let mut refused = failure(ErrorCode::NotPermitted, "not permitted", why);
+    let mut refused = failure(ErrorCode::NotPermitted, "permission denied", why);
     refused.advice =
-        "the certificate of somebody who may, or the right in the nodes' access file".into();
+        "use a certificate that has this permission, or grant it in the access file on each node".into();
     not_applied(refused)
 }
 
-/// No such node.
+/// Returns the error for a node that is not in the layout.
 pub fn node_unknown(name: &str) -> Failure {
-    let what = format!("there is no node {name:?}");
-    let mut unknown = failure(ErrorCode::NodeUnknown, what, "it is not in the layout");
+    let what = format!("node {name:?} not found");
+    let mut unknown = failure(ErrorCode::NodeUnknown, what, "the cluster layout has no such member");
     unknown.advice = "kvctl nodes list".into();
     unknown
 }
 
-/// A node that would have to answer does not.
+/// Returns the error for a required node that is unreachable.
 pub fn node_unreachable(node: &str, why: &str) -> Failure {
-    let what = format!("{node} cannot be reached");
+    let what = format!("{node} is unreachable");
     let mut unreachable = failure(ErrorCode::NodeUnreachable, what, why);
     unreachable.advice =
-        "see that a kvd runs there and what its log says, then the same again".into();
+        "check that kvd is running on that node and inspect its log, then retry".into();
     not_applied(unreachable)
 }
 
-/// A cluster is there already.
+/// Returns the error for a node that already belongs to a cluster.
 pub fn cluster_exists(what: impl Into<String>) -> Failure {
     let mut exists =
-        failure(ErrorCode::ClusterExists, what, "a node belongs to one cluster, for good");
+        failure(ErrorCode::ClusterExists, what, "a node's data directory belongs to one cluster permanently");
     exists.state = "nothing was changed".into();
-    exists.advice = "use blank nodes: new, empty data directories".into();
+    exists.advice = "use blank nodes, started with new, empty data directories".into();
     not_applied(exists)
 }

@@ -1,5 +1,5 @@
-//! Spans: what nodes did for requests whose clients have that recorded. An OpenTelemetry collector is told of them by
-//! a kvd that is built with the feature `otlp`; no other knows one.
+//! Spans for requests that their clients have sampled. They are exported to an OpenTelemetry
+//! collector only if kvd is built with the `otlp` feature.
 
 use std::time::Duration;
 
@@ -8,31 +8,31 @@ mod collector;
 #[cfg(feature = "otlp")]
 pub use collector::{finish, is_on, start, tell};
 
-/// What a node did for a request.
+/// A record of the work that one node did for a request.
 #[derive(Clone, Debug)]
 pub struct Span {
-    /// The trace of the request.
+    /// The trace ID of the request.
     pub trace: u128,
-    /// Its own id.
+    /// The span ID.
     pub id: u64,
-    /// That of the span it belongs under.
+    /// The ID of the parent span.
     pub under: u64,
-    /// As in `traceparent`.
+    /// The trace flags, as in the `traceparent` header.
     pub flags: u8,
-    /// What was done.
+    /// The name of the operation.
     pub name: &'static str,
-    /// Where.
+    /// The keyspace that the operation accessed.
     pub keyspace: String,
-    /// How long it took until now.
+    /// The duration of the span, which ends when it is exported.
     pub took: Duration,
-    /// Why it failed, if it did.
+    /// The error code, if the operation failed.
     pub failed: Option<&'static str>,
 }
 
-/// Where the address of the collector is.
+/// The environment variables that specify the collector's address, in order of precedence.
 const ENDPOINTS: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT"];
 
-/// The first of these variables that says anything.
+/// Returns the value of the first of these environment variables that is set and not empty.
 fn first_of(variables: [&str; 2]) -> Option<String> {
     let said = variables.into_iter().filter_map(|name| std::env::var(name).ok());
     said.map(|value| value.trim().to_owned()).find(|value| !value.is_empty())
@@ -42,17 +42,17 @@ fn first_of(variables: [&str; 2]) -> Option<String> {
 mod none {
     use super::{ENDPOINTS, Span, first_of};
 
-    /// Whether a collector is told of spans.
+    /// Returns `false`, because this build cannot export spans.
     pub const fn is_on() -> bool {
         false
     }
 
-    /// Says so, if one is named.
+    /// Logs that export is unavailable, if a collector is configured.
     pub fn start(_address: &str) {
         if let Some(collector) = first_of(ENDPOINTS) {
             tracing::info!(
                 collector,
-                "spans go nowhere: this kvd is built without the feature otlp"
+                "span export is disabled: kvd was built without the otlp feature"
             );
         }
     }

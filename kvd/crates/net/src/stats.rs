@@ -9,30 +9,31 @@ use requests::Requests;
 /// Counters since the node started.
 #[derive(Debug, Default)]
 pub struct Stats {
-    /// Client gets coordinated here.
+    /// Client gets coordinated by this node.
     pub gets: Counted,
     /// Client puts.
     pub puts: Counted,
     /// Client deletes.
     pub deletes: Counted,
-    /// Client requests that failed for want of a quorum or a disk.
+    /// Client requests that failed because of an unmet quorum, a storage failure, overload or an
+    /// internal error.
     pub failures: Counted,
-    /// Of them, those refused before they were read.
+    /// Client requests that were rejected before their bodies were read.
     pub refused: Counted,
-    /// By keyspace.
+    /// Request counts and latencies by keyspace.
     pub requests: Requests,
-    /// Copies sent to a replica that a get found behind.
+    /// Read repairs sent to replicas that a get found to be stale.
     pub read_repairs: Counted,
     /// Gets that returned more than one value.
     pub siblings_seen: Counted,
-    /// Of gets.
+    /// The latency histogram of gets.
     pub get_latency: Latencies,
-    /// Of puts and deletes.
+    /// The latency histogram of puts and deletes.
     pub put_latency: Latencies,
 }
 
 impl Stats {
-    /// Counts a failed request, if it is not the client's doing.
+    /// Counts a failed request, unless the client caused the failure.
     pub fn count_failure(&self, failure: &ErrorDetail) {
         use ErrorCode::{Internal, Overloaded, QuorumUnmet, StorageFailed};
         if matches!(failure.code(), QuorumUnmet | StorageFailed | Overloaded | Internal) {

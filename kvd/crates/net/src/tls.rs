@@ -1,6 +1,6 @@
-//! A node's certificates: read, checked, and read again while it runs. Whoever connects gets what is
-//! in force then; what was agreed on before stays, until it is too old or no longer trusted. The TLS of
-//! tonic cannot read certificates again, so connections are accepted and made by code of our own.
+//! Loads, validates and reloads a node's certificates. New connections use the current
+//! certificates. Existing connections stay open until they reach their maximum age or are no longer
+//! trusted. kvd accepts and opens TLS connections itself because tonic cannot reload certificates.
 
 use arc_swap::ArcSwap;
 use kvd_runtime::clock;
@@ -19,53 +19,53 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// The files of a node.
+/// The paths of a node's TLS files.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TlsFiles {
-    /// Its certificate, and those between it and the CA.
+    /// The node's certificate, followed by any intermediate certificates.
     pub cert: PathBuf,
-    /// Its key.
+    /// The node's private key.
     pub key: PathBuf,
-    /// Who signed the certificates of the nodes.
+    /// The CA bundle for verifying node certificates.
     pub ca: PathBuf,
-    /// Who signed those of clients; none: the same.
+    /// An additional CA bundle for verifying client certificates. If `None`, only `ca` is used.
     pub client_ca: Option<PathBuf>,
 }
 
-/// What secures a node's connections.
+/// A node's reloadable TLS configuration.
 pub struct Tls {
     files: TlsFiles,
     now: ArcSwap<InForce>,
-    /// Counts how often it was read again.
+    /// The number of successful reloads.
     generation: watch::Sender<u64>,
 }
 
-/// What one reading of the files gave.
+/// The TLS configuration built from one load of the files.
 pub struct InForce {
-    /// For who connects to this node.
+    /// The configuration for inbound connections.
     pub server: Arc<ServerConfig>,
-    /// For connecting to other nodes.
+    /// The configuration for connections to other nodes.
     pub client: ClientTls,
-    /// Its certificate.
+    /// The parsed fields of this node's certificate.
     pub facts: Facts,
     clients: Arc<dyn ClientCertVerifier>,
     nodes: Arc<dyn ClientCertVerifier>,
 }
 
 impl Tls {
-    /// Reads and checks the files.
+    /// Loads and validates the TLS files.
     ///
     /// # Errors
-    /// Which file, what is wrong with it, and what it should be.
+    /// Returns an error that names the invalid file and explains the problem.
     pub fn load(files: TlsFiles) -> Result<Self, TlsError> {
         let now = ArcSwap::from_pointee(InForce::read(&files)?);
         Ok(Self { files, now, generation: watch::Sender::new(0) })
     }
 
-    /// Reads the files again. If anything is wrong with them, what is in force stays.
+    /// Reloads the TLS files. If they are invalid, the current configuration stays in effect.
     ///
     /// # Errors
-    /// As [`Tls::load`].
+    /// Returns the same errors as [`Tls::load`].
     pub fn reload(&self) -> Result<Facts, TlsError> {
         let read = InForce::read(&self.files)?;
         let facts = read.facts.clone();
@@ -74,12 +74,12 @@ impl Tls {
         Ok(facts)
     }
 
-    /// What is in force.
+    /// Returns the current configuration.
     pub fn now(&self) -> Arc<InForce> {
         self.now.load_full()
     }
 
-    /// Tells when the files were read again.
+    /// Returns a receiver that is notified after each reload.
     pub fn reloads(&self) -> watch::Receiver<u64> {
         self.generation.subscribe()
     }
@@ -97,7 +97,8 @@ impl InForce {
         }
         let verifier = |signers: RootCertStore| {
             WebPkiClientVerifier::builder_with_provider(Arc::new(signers), provider())
-                // Who shows none is a client without one. What it may do is decided call by call.
+                // Clients without a certificate may connect. Access control is applied to each
+                // request.
                 .allow_unauthenticated()
                 .build()
                 .map_err(|error| TlsError::Content(files.ca.clone(), error.to_string()))
@@ -117,14 +118,14 @@ impl InForce {
         Ok(Self { server: Arc::new(server), client, facts, clients, nodes: verifies_nodes })
     }
 
-    /// Whether a certificate that was shown some time ago would be accepted today.
+    /// Returns whether a previously presented certificate chain would still be accepted now.
     pub fn still_trusts(&self, chain: &[CertificateDer<'_>]) -> bool {
         let Some((own, between)) = chain.split_first() else { return true };
         self.clients.verify_client_cert(own, between, now()).is_ok()
     }
 
-    /// Whether it is a node's: by its names, and signed by who signs for nodes. Who signs for clients
-    /// alone makes no nodes.
+    /// Returns whether the chain is a node certificate: it must include the node name and be signed
+    /// by a node CA. A CA that is trusted only for clients cannot issue node certificates.
     pub fn is_node(&self, chain: &[CertificateDer<'_>]) -> bool {
         let Some((own, between)) = chain.split_first() else { return false };
         Facts::of(own).is_ok_and(|facts| facts.is_node())
@@ -133,15 +134,15 @@ impl InForce {
 }
 
 fn node_name() -> ServerName<'static> {
-    ServerName::try_from(NODE_NAME).unwrap_or_else(|_| unreachable!("it is a DNS name"))
+    ServerName::try_from(NODE_NAME).unwrap_or_else(|_| unreachable!("NODE_NAME is a valid DNS name"))
 }
 
 fn now() -> UnixTime {
     UnixTime::since_unix_epoch(Duration::from_millis(clock::now_ms()))
 }
 
-/// What the other nodes will find wrong with this node's certificate, as that of a server and of a
-/// client, is better found here, before it is in force.
+/// Verifies this node's certificate as its peers will, as both a server and a client certificate,
+/// so that problems are found before it is used.
 fn check_own(
     chain: &[CertificateDer<'static>],
     nodes: RootCertStore,
@@ -158,7 +159,8 @@ fn check_own(
     if let Err(error) = verdict {
         return Err(in_words(&error, &own, &chain[1..], ca));
     }
-    // They look for this very name; a pattern such as *.kvd.internal satisfies the verifier alone.
+    // Peers require this exact name. A wildcard such as *.kvd.internal would satisfy only the
+    // verifier.
     if !own.is_node() {
         return Err(no_node(&own));
     }
@@ -166,7 +168,8 @@ fn check_own(
     Ok(own)
 }
 
-/// Until when others accept it, Unix seconds: what is between it and the CA may end before it does.
+/// Returns the time at which the chain expires, in Unix seconds. An intermediate certificate may
+/// expire before the leaf does.
 fn good_until(chain: &[CertificateDer<'_>], verifier: &dyn ClientCertVerifier) -> Option<i64> {
     let ends = chain.iter().filter_map(|certificate| Some(Facts::of(certificate).ok()?.not_after));
     let is_over = |end: &i64| {
@@ -176,9 +179,9 @@ fn good_until(chain: &[CertificateDer<'_>], verifier: &dyn ClientCertVerifier) -
     ends.filter(is_over).min()
 }
 
-/// What a verifier does not like, said of the file of the certificate.
+/// Describes a verification error as a phrase that follows the name of the certificate file.
 fn in_words(error: &Error, own: &Facts, between: &[CertificateDer<'_>], ca: &Path) -> String {
-    // It does not say which it means.
+    // The error does not identify which certificate in the chain is at fault.
     let the_one = |is_it: &dyn Fn(&Facts) -> bool| {
         let between = || between.iter().filter_map(|it| Facts::of(it).ok()).find(is_it);
         match is_it(own) {
@@ -186,7 +189,7 @@ fn in_words(error: &Error, own: &Facts, between: &[CertificateDer<'_>], ca: &Pat
             false => between().map_or((String::new(), own.clone()), |it| {
                 (
                     format!(
-                        "has the certificate of {:?} between its own and the CA, which ",
+                        "contains the intermediate certificate {:?}, which ",
                         it.name
                     ),
                     it,
@@ -201,21 +204,23 @@ fn in_words(error: &Error, own: &Facts, between: &[CertificateDer<'_>], ca: &Pat
             CertificateError::Expired | CertificateError::ExpiredContext { .. },
         ) => {
             let (which, it) = the_one(&|it| it.not_after < now as i64);
-            format!("{which}has expired {} ago", since(it.not_after))
+            format!("{which}expired {} ago", since(it.not_after))
         }
         Error::InvalidCertificate(
             CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. },
         ) => {
             let (which, it) = the_one(&|it| it.not_before > now as i64);
             let ahead = since(it.not_before);
-            format!("{which}is not valid yet: by the clock of this machine it will be in {ahead}")
+            format!("{which}is not valid yet: according to this machine's clock, it becomes valid in \
+                 {ahead}")
         }
         Error::InvalidCertificate(
             CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. },
         ) => {
             let (which, it) = the_one(&|it| !it.ruled_out.is_empty());
             format!(
-                "{which}lacks {} in its extendedKeyUsage: nodes are servers and clients of each other, and need both clientAuth and serverAuth",
+                "{which}lacks {} in its extendedKeyUsage: nodes act as both servers and clients, \
+                 so they need clientAuth and serverAuth",
                 it.ruled_out.join(" and ")
             )
         }
@@ -223,21 +228,22 @@ fn in_words(error: &Error, own: &Facts, between: &[CertificateDer<'_>], ca: &Pat
             CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
         ) => no_node(own),
         Error::InvalidCertificate(CertificateError::UnknownIssuer) => format!(
-            "was signed by {:?}, which is not in {}: the other nodes would refuse it",
+            "was signed by {:?}, which is not in {}: the other nodes would reject it",
             own.issuer,
             ca.display()
         ),
         _ if own.is_ca => {
-            "is the certificate of a CA: the other nodes want one that a CA has signed for a node"
+            "is a CA certificate: a node needs a leaf certificate signed by a CA"
                 .into()
         }
-        other => format!("would be refused by the other nodes: {other}"),
+        other => format!("would be rejected by the other nodes: {other}"),
     }
 }
 
 fn no_node(own: &Facts) -> String {
     format!(
-        "is no node's certificate: among its names ({}) there is no {NODE_NAME}, by which nodes know each other",
+        "is not a node certificate: its names ({}) do not include {NODE_NAME}, which nodes use \
+         to authenticate each other",
         own.names.join(", ")
     )
 }

@@ -1,4 +1,5 @@
-//! How threads are scheduled as load comes and goes. In a process of its own, since that is of the whole process.
+//! Tests how the thread scheduling policy follows load. This runs in its own process because the
+//! load state is process-wide.
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -22,10 +23,10 @@ async fn threads_wait_their_turn_only_among_many_requests_and_stay_as_nice() {
     let (intake, usual) = (Arc::new(Intake::default()), policy());
     let ask_often = || (0..1000).for_each(|_| drop(intake.admit().unwrap()));
     ask_often();
-    assert_eq!(policy(), usual, "one at a time is no load");
+    assert_eq!(policy(), usual, "sequential requests must not count as load");
 
     let _under_way: Vec<_> = (0..8).map(|_| intake.admit().unwrap()).collect();
-    assert_eq!(policy(), usual, "nor are a few that hang");
+    assert_eq!(policy(), usual, "a few stalled requests must not count as load");
     ask_often();
     assert_eq!(policy(), if usual == Normal(Other) { Normal(Batch) } else { usual });
 

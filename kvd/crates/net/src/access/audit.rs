@@ -1,5 +1,5 @@
-//! What operators did, and what came of it: a line of JSON each, only ever added to. The file is in
-//! the data directory of the node that was asked.
+//! The audit log: an append-only file with one JSON line per administrative action and its outcome.
+//! It is stored in the data directory of the node that received the request.
 
 use kvd_runtime::clock;
 use kvd_runtime::permissions::private_file;
@@ -14,25 +14,25 @@ use tonic::Status;
 
 const FILE: &str = "audit.jsonl";
 
-/// The one before it.
+/// The name of the rotated audit log.
 const BEFORE: &str = "audit.1.jsonl";
 
-/// A file that has so many bytes becomes the one before, which goes.
+/// The size at which the audit log is rotated. Rotation overwrites the previous rotated file.
 const BYTES_MAX: u64 = 32 * 1024 * 1024;
 
-/// Of what callers name and errors say, so many characters.
+/// Maximum number of characters logged from a caller-supplied target or an error message.
 const TEXT_MAX: usize = 256;
 
-/// Who asked for it, as far as that is known.
+/// The identity of the client that requested an action, as far as it is known.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Caller<'a> {
-    /// The name in its certificate.
+    /// The common name in the client's certificate.
     pub name: Option<&'a str>,
-    /// Where it connected from.
+    /// The client's socket address.
     pub from: Option<SocketAddr>,
 }
 
-/// The log of one node.
+/// A node's audit log.
 pub struct Audit {
     dir: PathBuf,
     file: Mutex<Option<File>>,
@@ -44,21 +44,21 @@ struct Line<'a> {
     who: &'a str,
     from: String,
     what: &'a str,
-    /// The plan, operation, node or keyspace it is about.
+    /// The plan, operation, node or keyspace that the action targets.
     on: &'a str,
-    /// "done", or the error's code.
+    /// Either "done" or the error code.
     outcome: &'a str,
     why: &'a str,
 }
 
 impl Audit {
-    /// The log in a data directory.
+    /// Creates a handle for the audit log in `data_dir`. The file is opened on the first write.
     pub fn new(data_dir: &Path) -> Self {
         Self { dir: data_dir.to_owned(), file: Mutex::new(None) }
     }
 
-    /// Adds one line. What cannot be written is logged instead: that an operator's change is made
-    /// depends on the cluster, not on this file.
+    /// Appends an entry. If the write fails, the entry goes to the server log instead, because an
+    /// administrative change must not depend on this file being writable.
     pub fn add(&self, caller: Caller<'_>, what: &str, on: &str, outcome: Result<(), &Status>) {
         let what_of = |text: &str| text.chars().take(TEXT_MAX).collect::<String>();
         let detail = outcome.err().and_then(detail);
@@ -84,7 +84,7 @@ impl Audit {
         text.push(b'\n');
         if let Err(error) = self.write(&text, outcome.is_ok()) {
             let line = String::from_utf8_lossy(&text);
-            tracing::error!(%error, line = line.trim_end(), "the audit log cannot be written");
+            tracing::error!(%error, line = line.trim_end(), "failed to write to the audit log");
         }
     }
 
@@ -101,13 +101,13 @@ impl Audit {
             Some(file) => file,
             none => none.insert(private_file().create(true).append(true).open(path)?),
         };
-        // A line is there whole or not at all: of a full disk it may get a part.
+        // Truncate after a failed write so that a full disk cannot leave a partial line.
         let length = file.metadata()?.len();
         if let Err(error) = file.write_all(line) {
             let _ = file.set_len(length);
             return Err(error);
         }
-        // What was refused changed nothing.
+        // A rejected action changed nothing, so its entry does not need to be synced.
         if sync { file.sync_data() } else { Ok(()) }
     }
 }

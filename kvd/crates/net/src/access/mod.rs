@@ -1,6 +1,6 @@
-//! Who may do what, and in [`audit`] what operators did. Clients are known by the common name of their
-//! certificate; what each may do in which keyspace is a map in a file. Whether a certificate is to be
-//! trusted at all is decided before, by TLS.
+//! Access control and the [`audit`] log. A client is identified by the common name of its
+//! certificate, and the access file maps each name to its permissions per keyspace. The TLS layer
+//! has already decided whether the certificate is trusted.
 
 pub mod audit;
 
@@ -9,20 +9,20 @@ use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-/// What may be done. Each includes those before it.
+/// A permission level. Each level includes the levels before it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Right {
-    /// Get and scan.
+    /// Allows gets and scans.
     Read,
-    /// Put and delete too.
+    /// Also allows puts and deletes.
     Write,
-    /// Change the cluster.
+    /// Also allows cluster administration.
     Admin,
 }
 
 impl Right {
-    /// As it stands in the file.
+    /// Returns the permission's name as written in the access file.
     pub fn name(self) -> &'static str {
         match self {
             Self::Read => "read",
@@ -32,37 +32,40 @@ impl Right {
     }
 }
 
-/// Stands for every keyspace that is not named.
+/// The wildcard that matches every keyspace without an entry of its own.
 const EVERY: &str = "*";
 
-/// Certificate name → keyspace → right. Without a map everybody may do everything.
+/// The access control list: certificate name → keyspace → permission. Without an access file, every
+/// client is allowed to do everything.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Access {
     map: Option<BTreeMap<String, BTreeMap<String, Right>>>,
 }
 
-/// Why a map cannot be used.
+/// An error in loading the access file.
 #[derive(Debug, thiserror::Error)]
 pub enum AccessError {
-    /// It cannot be read.
-    #[error("access file {0} cannot be read: {1}")]
+    /// The file could not be read.
+    #[error("failed to read access file {0}: {1}")]
     Read(PathBuf, std::io::Error),
-    /// A line of it is wrong. The text shows the line.
+    /// The file could not be parsed. The message shows the offending line.
     #[error("access file {0} is not valid\n{1}")]
     Parse(PathBuf, String),
-    /// It would let nobody change it.
-    #[error("access file {0} makes nobody an admin: give one certificate \"*\" = \"admin\"")]
+    /// The file does not grant admin rights to any certificate.
+    #[error("access file {0} defines no admin: give at least one certificate \"*\" = \"admin\"")]
     NoAdmin(PathBuf),
-    /// Admin of one keyspace.
-    #[error("access file {0}: {1} is admin of {2} alone; admin is for all: \"*\" = \"admin\"")]
+    /// The file grants admin rights for a single keyspace, which is not supported.
+    #[error("access file {0}: {1} has admin rights on keyspace {2} only, but admin rights are \
+         cluster-wide: use \"*\" = \"admin\"")]
     PartAdmin(PathBuf, String, String),
 }
 
 impl Access {
-    /// Reads a map.
+    /// Loads and validates the access file.
     ///
     /// # Errors
-    /// What is wrong with it, and where.
+    /// Returns an error if the file is unreadable or malformed, defines no admin, or grants admin
+    /// rights for a single keyspace.
     pub fn load(file: &Path) -> Result<Self, AccessError> {
         let text = std::fs::read_to_string(file)
             .map_err(|error| AccessError::Read(file.to_owned(), error))?;
@@ -92,7 +95,7 @@ impl Access {
         }
     }
 
-    /// Whether certificates are wanted at all.
+    /// Returns whether access control is enabled, in which case clients must present a certificate.
     pub fn is_limited(&self) -> bool {
         self.map.is_some()
     }
@@ -102,7 +105,7 @@ impl Access {
         rights.get(keyspace).or_else(|| rights.get(EVERY)).copied()
     }
 
-    /// Refuses what the bearer of a certificate may not do in a keyspace.
+    /// Checks that the client with certificate name `name` has `right` in `keyspace`.
     pub fn check(&self, name: Option<&str>, right: Right, keyspace: &str) -> Result<(), Failure> {
         let keyspace = if keyspace.is_empty() { "default" } else { keyspace };
         match self.allows(name, right, keyspace) {
@@ -111,7 +114,7 @@ impl Access {
         }
     }
 
-    /// The same of a change of the cluster.
+    /// Checks that the client is allowed to administer the cluster.
     pub fn check_admin(&self, name: Option<&str>) -> Result<(), Failure> {
         match self.allows(name, Right::Admin, EVERY) {
             true => Ok(()),
@@ -119,7 +122,7 @@ impl Access {
         }
     }
 
-    /// The same of a look at the cluster.
+    /// Checks that the client is allowed to view the cluster's status.
     pub fn check_known(&self, name: Option<&str>) -> Result<(), Failure> {
         match self.knows(name) {
             true => Ok(()),
@@ -135,7 +138,7 @@ impl Access {
         }
     }
 
-    /// Whether the bearer of a certificate may see how the cluster is: whoever may do anything.
+    /// Returns whether the client may view the cluster's status, which any permission allows.
     pub fn knows(&self, name: Option<&str>) -> bool {
         match (&self.map, name) {
             (None, _) => true,
@@ -186,8 +189,8 @@ mod tests {
     #[test]
     fn a_map_that_cannot_be_meant_is_refused_in_words() {
         let why = |text| parse(text).unwrap_err().to_string();
-        assert!(why("a = { default = \"read\" }").contains("nobody an admin"));
-        assert!(why("a = { default = \"admin\" }").contains("admin of default alone"));
+        assert!(why("a = { default = \"read\" }").contains("defines no admin"));
+        assert!(why("a = { default = \"admin\" }").contains("admin rights on keyspace default only"));
         let unknown = why("\na = { default = \"rw\" }");
         assert!(unknown.contains("line 2") && unknown.contains("rw"), "{unknown}");
         assert!(why("a = 1").contains("line 1"));

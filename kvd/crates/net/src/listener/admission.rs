@@ -1,8 +1,9 @@
-//! Client requests this node takes, and how many at once: no more than it answers in time, which
-//! [`kvd_core::admission`] judges by what it has answered.
+//! Admission control for client requests. [`kvd_core::admission`] derives the concurrency limit
+//! from recent throughput, so that the node accepts only as many requests as it can answer in time.
 //!
-//! A request is judged as its headers come, so that what is refused need not be read, and once more
-//! when it is whole: only then does it take a place. Else clients that send slowly would hold them all.
+//! A request is checked when its headers arrive, so that a rejected body need not be decoded, and
+//! again when it is complete. It takes a permit only at the second check, because slow senders
+//! could otherwise hold all permits.
 
 use super::slow::SlowRequests;
 use crate::errors::{self, Failure};
@@ -14,52 +15,56 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 
-/// Client requests this node works on at once, at most. One more is refused as overload; so it is
-/// before, where it would wait for too long.
+/// Upper bound on in-flight client requests. The adaptive limit rejects requests earlier if they
+/// would wait too long.
 const REQUESTS_MAX: usize = 4096;
 
-/// With so many under way the node is busy, and what it does in the background lets them go first.
+/// Number of in-flight requests at which the node is considered busy and background work yields to
+/// them.
 const REQUESTS_BUSY: usize = 256;
 
-/// Before each piece of such work it lets them go first for so long, at most: it gets slow, and does
-/// not stand still.
+/// Maximum time that background work yields before each step, so that it slows down under load but
+/// never stalls.
 const YIELD_MAX: Duration = Duration::from_millis(500);
 const YIELD_STEP: Duration = Duration::from_millis(25);
 
-/// How often the limit follows what was answered.
+/// Interval between adjustments of the concurrency limit.
 const ADJUST_EVERY: Duration = Duration::from_millis(250);
 
-/// A node is under load, for [`preemption`], once this many requests within [`ADJUST_EVERY`] have each found
-/// [`LOADED_AT_ONCE`] others under way.
+/// The node is considered under load, for [`preemption`], once this many requests within
+/// [`ADJUST_EVERY`] have each found [`LOADED_CONCURRENCY`] others in flight.
 const LOADED_REQUESTS: u64 = 256;
 const LOADED_AT_ONCE: u32 = 8;
 
-/// That state is reset after this many intervals: requests may be piling up only because threads wait their turn.
+/// The loaded state is reset after this many intervals, because requests may be accumulating only
+/// as a result of batch scheduling.
 const LOADED_LOOKS: u64 = 8;
 
-/// Which client requests a node takes.
+/// Decides which client requests the node accepts.
 pub struct Intake {
     places: Semaphore,
-    /// How many of them are given out now.
+    /// The current limit on in-flight requests.
     limit: AtomicUsize,
-    /// Requests seen through.
+    /// The total number of completed requests.
     answered: AtomicU64,
-    /// Requests that found [`LOADED_AT_ONCE`] under way, since the limit was last adjusted.
+    /// The number of requests since the last adjustment that found [`LOADED_CONCURRENCY`] others in
+    /// flight.
     crowded: AtomicU64,
-    /// The node is on its way out: requests under way go on.
+    /// Whether the node is shutting down. In-flight requests are allowed to finish.
     stopping: AtomicBool,
-    /// An operator wants it to take none; its name, for the refusal. It stays a replica.
+    /// The node's name, for the error message, if an operator has drained it. A drained node still
+    /// acts as a replica.
     drained: ArcSwapOption<String>,
     disk_full: AtomicBool,
-    /// Notified when it may have begun or ceased to take requests.
+    /// Notified when the node may have started or stopped accepting requests.
     pub changed: Notify,
-    /// Tells of those that take long.
+    /// The slow request log.
     pub slow: SlowRequests,
 }
 
-/// A place among the requests under way.
+/// A permit for one in-flight request, released on drop.
 pub struct Admitted<'a> {
-    /// When it was taken.
+    /// The time at which the request was admitted.
     pub since: Instant,
     intake: &'a Intake,
     _place: SemaphorePermit<'a>,
@@ -88,7 +93,7 @@ impl Default for Intake {
 }
 
 impl Intake {
-    /// A place among the requests under way, or the refusal of one too many.
+    /// Admits a request, or returns an error if the node is overloaded, drained or shutting down.
     pub fn admit(&self) -> Result<Admitted<'_>, Failure> {
         self.has_place()?;
         let place = self.places.try_acquire().map_err(|_| overloaded())?;
@@ -100,7 +105,7 @@ impl Intake {
         Ok(Admitted { since: clock::now(), intake: self, _place: place })
     }
 
-    /// Whether there is a place now; why not.
+    /// Checks whether a request would be admitted now, without taking a permit.
     pub fn has_place(&self) -> Result<(), Failure> {
         self.is_open()?;
         match self.under_way() as usize >= self.limit.load(Ordering::Relaxed) {
@@ -109,7 +114,7 @@ impl Intake {
         }
     }
 
-    /// Whether it takes client requests, however many there are; why not.
+    /// Checks that the node is neither shutting down nor drained, regardless of its load.
     pub fn is_open(&self) -> Result<(), Failure> {
         if self.is_stopping() {
             return Err(errors::draining());
@@ -120,33 +125,33 @@ impl Intake {
         }
     }
 
-    /// Requests under way.
+    /// Returns the number of in-flight requests.
     pub fn under_way(&self) -> u32 {
         (REQUESTS_MAX - self.places.available_permits()) as u32
     }
 
-    /// Whether the node is on its way out.
+    /// Returns whether the node is shutting down.
     pub fn is_stopping(&self) -> bool {
         self.stopping.load(Ordering::Relaxed)
     }
 
-    /// Whether it takes no requests, for whichever reason.
+    /// Returns whether the node rejects all client requests because it is shutting down or drained.
     pub fn is_closed(&self) -> bool {
         self.is_stopping() || self.drained.load().is_some()
     }
 
-    /// Whether the disk is past its watermark: puts are refused, and all else goes on.
+    /// Returns whether disk usage is past the watermark, in which case only puts are rejected.
     pub fn is_disk_full(&self) -> bool {
         self.disk_full.load(Ordering::Relaxed)
     }
 
-    /// The disk is past its watermark, or is not any more.
+    /// Records whether disk usage is past the watermark.
     pub fn set_disk_full(&self, is_full: bool) {
         self.disk_full.store(is_full, Ordering::Relaxed);
     }
 
-    /// Has a node, `named` so, take no requests any more, or with no name take them again. Says whether
-    /// that changed anything.
+    /// Drains the node if `named` holds its name, or undrains it if `named` is `None`. Returns
+    /// whether the state changed.
     pub fn set_drained(&self, named: Option<String>) -> bool {
         let drains = named.is_some();
         let changed = self.drained.swap(named.map(Arc::new)).is_some() != drains;
@@ -156,26 +161,26 @@ impl Intake {
         changed
     }
 
-    /// Refuses new requests from now on.
+    /// Rejects all new requests from now on.
     pub fn stop(&self) {
         self.stopping.store(true, Ordering::Relaxed);
         self.changed.notify_one();
     }
 
-    /// Waits for the requests under way, at most `patience`.
+    /// Waits up to `timeout` for in-flight requests to finish.
     pub async fn finish(&self, patience: Duration) {
         let all = self.places.acquire_many(REQUESTS_MAX as u32);
         if tokio::time::timeout(patience, all).await.is_err() {
-            tracing::warn!("requests are still under way and will be cut off");
+            tracing::warn!("timed out waiting for in-flight requests; aborting them");
         }
     }
 
-    /// Whether many requests are under way.
+    /// Returns whether enough requests are in flight that background work should yield.
     pub fn is_busy(&self) -> bool {
         self.under_way() as usize >= REQUESTS_BUSY
     }
 
-    /// Waits as long as many requests are under way, and no longer than half a second.
+    /// Waits while the node is busy, for at most half a second.
     pub async fn yield_to_requests(&self) {
         let until = clock::now() + YIELD_MAX;
         while self.is_busy() && clock::now() < until {
@@ -183,7 +188,8 @@ impl Intake {
         }
     }
 
-    /// Has the limit follow what is answered, as long as the node runs.
+    /// Periodically adjusts the concurrency limit to the measured throughput. Runs until the node
+    /// stops.
     pub async fn adjust(self: Arc<Self>) {
         let mut admission = Admission::new(REQUESTS_MAX);
         let (mut before, mut looked) = (0, clock::now());
@@ -206,5 +212,5 @@ impl Intake {
 }
 
 fn overloaded() -> Failure {
-    errors::overloaded("more requests are under way than it answers in time")
+    errors::overloaded("more requests are in flight than the node can complete in time")
 }

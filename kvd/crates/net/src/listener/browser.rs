@@ -31,14 +31,15 @@ pub struct BrowserPolicy {
     pub hosts: AllowedHosts,
     /// The node's advertised address, whose host name is always allowed.
     pub advertised: String,
-    /// The port uses TLS, so its certificate already proves the host name to the browser.
+    /// Whether the port uses TLS, in which case its certificate already proves the host name to the
+    /// browser.
     pub is_tls: bool,
 }
 
 /// The sender of an accepted request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Sender {
-    /// Not a browser.
+    /// A client that is not a browser.
     Program,
     /// A browser that acts for its user or for a same-origin page.
     Browser,
@@ -87,7 +88,8 @@ impl BrowserPolicy {
 }
 
 impl Sender {
-    /// The response to a CORS preflight, if the request is one from a configured origin.
+    /// Returns the response to a CORS preflight, if the request is a preflight from a configured
+    /// origin.
     pub(super) fn preflight<B>(&self, request: &Request<B>) -> Option<Response<Body>> {
         if !matches!(self, Self::AllowedOrigin(_)) || request.method() != Method::OPTIONS {
             return None;
@@ -128,23 +130,26 @@ impl Sender {
     }
 }
 
-/// The value of a header. One that is not ASCII is returned as empty, so that it still counts as present.
+/// Returns the value of a header. A non-ASCII value is returned as an empty string, so that the
+/// header still counts as present.
 fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name).map(|value| value.to_str().unwrap_or_default())
 }
 
-/// A proxy that rewrites `Host` can pass the original in `X-Forwarded-Host`. A cross-origin page cannot
-/// forge that header, because it would need a successful preflight.
+/// Returns whether `origin` matches the request's host. A proxy that rewrites `Host` can pass the
+/// original in `X-Forwarded-Host`. A cross-origin page cannot forge that header, because it would
+/// need a successful preflight.
 fn is_same_origin(origin: &str, host: &str, headers: &HeaderMap) -> bool {
     let Some((_, authority)) = origin.split_once("://") else { return false };
     let mut hosts = [host].into_iter().chain(text(headers, "x-forwarded-host"));
     hosts.any(|host| host.eq_ignore_ascii_case(authority))
 }
 
-/// Over plain HTTP, a browser's GET may have neither `Origin` nor `Sec-Fetch-*`. It always has
-/// `Accept-Language` and `Accept-Encoding`, which a page cannot remove. `User-Agent` is no use: a page can
-/// replace it, and PowerShell's starts with `Mozilla`. Node.js sends both headers too, but adds
-/// `Sec-Fetch-Mode`, which a page cannot set.
+/// Returns whether the request looks like a browser's GET over plain HTTP, which may have neither
+/// `Origin` nor `Sec-Fetch-*`. Such a request always has `Accept-Language` and `Accept-Encoding`,
+/// which a page cannot remove. `User-Agent` is unreliable because a page can replace it, and
+/// PowerShell's starts with `Mozilla`. Node.js sends both headers too, but adds `Sec-Fetch-Mode`,
+/// which a page cannot set.
 fn is_unlabeled_browser_read<B>(request: &Request<B>) -> bool {
     let headers = request.headers();
     request.version() < Version::HTTP_2
@@ -154,7 +159,7 @@ fn is_unlabeled_browser_read<B>(request: &Request<B>) -> bool {
         && !headers.contains_key("sec-fetch-mode")
 }
 
-/// The host of `HOST[:PORT]`, in lower case and without a trailing dot.
+/// Returns the host part of `HOST[:PORT]`, in lower case and without a trailing dot.
 fn host_name(authority: &str) -> Option<String> {
     let authority = authority.parse::<Authority>().ok()?;
     Some(authority.host().trim_end_matches('.').to_ascii_lowercase())

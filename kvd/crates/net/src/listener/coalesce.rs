@@ -1,8 +1,10 @@
-//! Small writes of an HTTP/2 connection, sent together. The `h2` crate flushes after every frame of data from 256
-//! bytes on: one or two system calls and packets for each answer, however many are ready.
+//! Coalesces small writes on an HTTP/2 connection. The `h2` crate flushes after every data frame of
+//! 256 bytes or more, which costs one or two system calls and packets per response even when many
+//! responses are ready.
 //!
-//! So a flush is put off until the thread has seen to the other tasks that are ready. No timer is waited for. The
-//! task that flushed is woken then, and its next read or flush sends it all; HTTP/2 does both whenever it is woken.
+//! A flush is therefore deferred until the thread has run the other ready tasks. No timer is
+//! involved. The flushing task is then woken, and its next read or flush sends the buffered data.
+//! HTTP/2 does both whenever it is woken.
 
 use bytes::{Buf, BytesMut};
 use proto::dial::PREFACE;
@@ -13,26 +15,27 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::task::{JoinHandle, yield_now};
 use tonic::transport::server::Connected;
 
-/// Bytes that are held back, at most.
+/// Maximum number of buffered bytes.
 const HELD_BYTES_MAX: usize = 32 * 1024;
 
-/// A longer write is not worth copying.
+/// Maximum size of a buffered write. Larger writes are not worth copying.
 const SMALL_BYTES_MAX: usize = 8 * 1024;
 
-/// A connection. One that does not begin as HTTP/2 does is left as it is.
+/// A stream wrapper that coalesces writes. Connections that do not start with the HTTP/2 preface
+/// pass through unchanged.
 pub struct Coalesced<S> {
     stream: S,
-    /// `None`: it has said nothing yet.
+    /// Whether the connection is HTTP/2, or `None` before the first read.
     is_http2: Option<bool>,
     held: BytesMut,
-    /// Ends when the other tasks have had their turn.
+    /// A task that completes after the other ready tasks have run.
     others: Option<JoinHandle<()>>,
-    /// Something was written that the stream is still to flush.
+    /// Whether data has been written since the underlying stream was last flushed.
     is_unflushed: bool,
 }
 
 impl<S: AsyncWrite + Unpin> Coalesced<S> {
-    /// One from which nothing was read yet.
+    /// Wraps a stream that has not been read from yet.
     pub fn new(stream: S) -> Self {
         Self { stream, is_http2: None, held: BytesMut::new(), others: None, is_unflushed: false }
     }
@@ -41,7 +44,7 @@ impl<S: AsyncWrite + Unpin> Coalesced<S> {
         while !self.held.is_empty() {
             match ready!(Pin::new(&mut self.stream).poll_write(context, &self.held))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                // An idle connection keeps no memory.
+                // Free the buffer so that an idle connection holds no memory.
                 all if all == self.held.len() => self.held = BytesMut::new(),
                 some => self.held.advance(some),
             }
@@ -61,7 +64,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Coalesced<S> {
         }
         let before = into.filled().len();
         if let Err(error) = ready!(Pin::new(&mut self.stream).poll_read(context, into)) {
-            // HTTP/2 drops the connection now, and takes what it flushed for sent.
+            // HTTP/2 now drops the connection and assumes that everything it flushed has been sent.
             self.others = None;
             let _ = self.poll_flush(context);
             return Poll::Ready(Err(error));
@@ -138,7 +141,8 @@ mod tests {
     use std::time::Duration;
     use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 
-    /// A server that has heard this, and its client, between which there is so much `room`.
+    /// Returns a server that has read `initial_bytes`, and its client, connected by a pipe of
+    /// `capacity` bytes.
     async fn connect(said: &[u8], room: usize) -> (Coalesced<DuplexStream>, DuplexStream) {
         let (server, mut client) = duplex(room);
         client.write_all(said).await.unwrap();

@@ -1,11 +1,12 @@
-//! How often one address may connect: the generic cell rate algorithm (ITU-T I.371), which keeps one
-//! instant for each address.
+//! Limits the connection rate per address with the generic cell rate algorithm (GCRA, ITU-T I.371),
+//! which stores one timestamp per address.
 //!
-//! A connection costs processor time (90 µs, 220 µs with streams that are only reset) though nothing is
-//! asked on it, so a client that connects in a loop could take a node for itself. One that is too quick
-//! waits rather than being refused: a script that runs `kvctl` in a loop goes on at that pace, and an
-//! attacker is held up, where a refusal would only bring it back sooner. Eight of them take 0.7
-//! of two cores from three nodes, and would take 1.2 otherwise.
+//! A connection costs CPU time even if it carries no request (90 µs, or 220 µs with streams that
+//! are only reset), so a client that connects in a loop could monopolize a node. Connections over
+//! the limit are delayed rather than rejected. A script that runs `kvctl` in a loop then continues
+//! at the allowed rate, and an attacker is slowed down, whereas a rejection would only let it
+//! reconnect sooner. Eight such clients use 0.7 of the two cores of a three-node cluster, compared
+//! with 1.2 without the limit.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -13,35 +14,36 @@ use std::num::NonZeroU32;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// A connection waits no longer than this, however low the rate.
+/// Maximum delay of a connection, regardless of the configured rate.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// The rate at which each address may connect.
+/// A per-address connection rate limiter.
 pub struct ConnectRate {
     interval: Duration,
-    /// What may come at once is over after so long at that rate.
+    /// The burst allowance, expressed as the time that the burst would take at the sustained rate.
     burst: Duration,
-    /// Nobody waits for longer.
+    /// The maximum delay. A connection that would have to wait longer is rejected.
     wait_max: Duration,
-    /// When all that an address did would be over at that rate. Whose is past is as good as unknown.
+    /// The GCRA theoretical arrival time of each address. An entry in the past is equivalent to no
+    /// entry.
     over: Mutex<HashMap<IpAddr, Instant>>,
 }
 
 impl ConnectRate {
-    /// `per_second` of each address, and `burst` more at once of one that has not come for a while. After
-    /// these so many wait.
+    /// Creates a limiter that allows each address `per_second` connections per second, plus a burst
+    /// of `burst` after an idle period. Beyond that, up to `waiting_max` connections are delayed.
     pub fn new(per_second: NonZeroU32, burst: u32, waiting_max: u32) -> Self {
         let interval = Duration::from_secs(1) / per_second.get();
         let wait_max = WAIT_MAX.min(interval * waiting_max);
         Self { interval, burst: interval * burst, wait_max, over: Mutex::default() }
     }
 
-    /// One more of `address` comes `now`: how long it has to wait. None: too many wait before it, and it
-    /// does not count.
+    /// Records a connection from `address` at `now` and returns how long to delay it. Returns
+    /// `None`, without counting the connection, if too many are already waiting.
     pub fn book(&self, address: IpAddr, now: Instant) -> Option<Duration> {
         let mut over = self.over.lock().unwrap_or_else(PoisonError::into_inner);
         let known = over.get(&address).copied();
-        // Those that are past go before one more would take more room.
+        // Prune expired entries before the map would grow.
         if known.is_none() && over.len() == over.capacity() {
             over.retain(|_, at| *at > now);
         }
@@ -72,8 +74,9 @@ mod tests {
         let waits: Vec<_> = (0..6).map(|_| come(address(1), Duration::ZERO)).collect();
         let ms = |ms: u32| Some(ms * MS);
         assert_eq!(waits, [ms(0), ms(0), ms(0), ms(100), ms(200), None]);
-        assert_eq!(come(address(2), Duration::ZERO), ms(0), "another waits for nobody");
-        // Who was sent away took no place: the six that came are over 600 ms after the first, and all is as new.
+        assert_eq!(come(address(2), Duration::ZERO), ms(0), "other addresses are not delayed");
+        // The rejected connection was not counted, so the six admitted ones are paid off after 600
+        // ms and the full burst is available again.
         assert_eq!(come(address(1), 100 * MS), ms(200));
         let waits: Vec<_> = (0..4).map(|_| come(address(1), 600 * MS)).collect();
         assert_eq!(waits, [ms(0), ms(0), ms(0), ms(100)]);

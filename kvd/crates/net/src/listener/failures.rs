@@ -8,7 +8,8 @@ use std::time::Duration;
 
 const UPLOAD_TIMED_OUT: &str = "the request body did not arrive in time";
 
-/// The client did not finish sending its request, so the handler has not acted on it.
+/// Returns the error for a request body that did not arrive in time. The handler has not acted on
+/// the request.
 pub fn upload_timed_out(limit: Duration) -> Failure {
     let why = format!("the upload was still incomplete after {limit:?}");
     let mut failure = errors::argument(UPLOAD_TIMED_OUT, why);
@@ -16,18 +17,19 @@ pub fn upload_timed_out(limit: Duration) -> Failure {
     failure
 }
 
-/// Whether this is [`upload_timed_out`], which has its own HTTP status.
+/// Returns whether `failure` came from [`upload_timed_out`], which has its own HTTP status.
 pub fn is_upload_timeout(failure: &ErrorDetail) -> bool {
     failure.code() == ErrorCode::ArgumentInvalid && failure.what == UPLOAD_TIMED_OUT
 }
 
-/// The handler was still running at the time limit. A write continues in the background.
+/// Returns the error for a handler that was still running at the time limit. A write continues in
+/// the background.
 pub fn timed_out(limit: Duration) -> Failure {
-    let why = format!("receiving and processing it took longer than {limit:?}");
+    let why = format!("receiving and processing the request took longer than {limit:?}");
     with_unknown_outcome(ErrorCode::QuorumUnmet, "the request timed out", why)
 }
 
-/// The handler panicked at an unknown point of its work.
+/// Returns the error for a handler that panicked at an unknown point in its work.
 pub fn panicked() -> Failure {
     let why = "this is a bug in kvd; the node's log has the details".into();
     let mut failure =
@@ -43,7 +45,8 @@ pub fn contain<T>(
     panics::contain(Box::pin(work)).map(|outcome| outcome.unwrap_or_else(|_| Err(panicked())))
 }
 
-/// A web page on another origin sent the request. Browsers do not always name that origin.
+/// Returns the error for a request sent by a web page on another origin. Browsers do not always
+/// name that origin.
 pub fn cross_origin(origin: Option<&str>) -> Failure {
     let why = match origin {
         Some(origin) => format!("the request came from a web page at {origin:?}"),
@@ -53,7 +56,8 @@ pub fn cross_origin(origin: Option<&str>) -> Failure {
     forbidden("cross-origin request rejected", why, advice)
 }
 
-/// A browser reached the node under a name that an attacker could control.
+/// Returns the error for a browser that reached the node under a host name that an attacker could
+/// control.
 pub fn unknown_host(host: &str) -> Failure {
     let why = format!("a browser used the unknown host {host:?}, which may be DNS rebinding");
     let advice = "use the node's IP address, or add the name to --allowed-hosts on the node";
@@ -73,7 +77,7 @@ fn with_unknown_outcome(code: ErrorCode, what: &str, why: String) -> Failure {
         what: what.into(),
         why,
         state: "the write may or may not have been applied (outcome: unknown)".into(),
-        advice: "retry; for a write, use the same context and request id".into(),
+        advice: "retry; for a write, use the same context and request ID".into(),
         outcome: Outcome::Unknown.into(),
         ..Default::default()
     })

@@ -1,6 +1,6 @@
-//! Fair share of a node between connections. As long as one alone asks, all its requests are worked on
-//! at once; when others ask too, each connection has a few of them worked on at a time, so that a burst
-//! of one does not hold up the rest.
+//! Shares a node fairly between connections. While only one connection is active, all of its
+//! requests run concurrently. When several are active, each is limited to a few concurrent
+//! requests, so that a burst on one connection does not delay the others.
 
 use super::slow;
 use kvd_runtime::clock;
@@ -10,22 +10,23 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Requests of one connection that are worked on at once while others ask too: so many for each
-/// processor, and at least so many. By processor, because that is what the others wait for. Fewer
-/// at once also means fewer writes in a group commit, which costs throughput: so a connection that
-/// asks alone has no such bound, and a burst it made then may still delay who comes next.
+/// Concurrent requests allowed per connection while other connections are active: a number per CPU,
+/// and a minimum. The limit scales with CPUs because CPU time is what the other connections wait
+/// for. Lower concurrency also means smaller commit groups and lower throughput, so a lone
+/// connection is not limited, and a burst that it has already started can still delay the next
+/// connection.
 const AT_WORK_PER_PROCESSOR: usize = 4;
 const AT_WORK_MIN: usize = 8;
 
-/// A connection that asked within the last second counts as asking.
+/// A connection counts as active for this long after its last request.
 const LATELY: Duration = Duration::from_secs(1);
 
-/// How long a request waits for its turn at most: enough for a burst to be worked off in pieces, too
-/// little to matter when those before it wait for a disk or a peer. Held back for a second, three times
-/// as many accepted requests ran out of time under overload.
+/// Maximum time that a request waits for a permit. This is long enough to process a burst in
+/// pieces, and short enough not to matter when earlier requests are waiting for a disk or a peer.
+/// With a wait of one second, three times as many admitted requests timed out under overload.
 const TURN_MAX: Duration = Duration::from_millis(20);
 
-/// What the connections of one node share.
+/// The fair-share state common to all connections of a node.
 pub struct FairShare {
     at_work_max: usize,
     lately: Duration,
@@ -33,14 +34,15 @@ pub struct FairShare {
     last: Mutex<Option<Last>>,
 }
 
-/// Which connection asked last, and when; and when another last did.
+/// The connection and time of the most recent request, and the time of the most recent request from
+/// any other connection.
 struct Last {
     who: u64,
     at: Instant,
     others_at: Option<Instant>,
 }
 
-/// One connection's share.
+/// The concurrency permits of one connection.
 pub struct Share {
     of: Arc<FairShare>,
     who: u64,
@@ -48,7 +50,7 @@ pub struct Share {
 }
 
 impl FairShare {
-    /// No connections yet. The share of each follows from this machine's processors.
+    /// Creates the shared state, with a per-connection limit based on the number of CPUs.
     pub fn new() -> Arc<Self> {
         let processors = std::thread::available_parallelism().map_or(1, NonZero::get);
         Self::of(AT_WORK_MIN.max(AT_WORK_PER_PROCESSOR * processors), LATELY)
@@ -58,17 +60,19 @@ impl FairShare {
         Arc::new(Self { at_work_max, lately, joined: AtomicU64::new(0), last: Mutex::default() })
     }
 
-    /// One connection more.
+    /// Registers a new connection.
     pub fn join(self: &Arc<Self>) -> Share {
         let who = self.joined.fetch_add(1, Ordering::Relaxed);
         let free = Arc::new(Semaphore::new(self.at_work_max));
         Share { of: Arc::clone(self), who, free }
     }
 
-    /// `who` asks `now`: whether no other connection has lately.
+    /// Records a request from `connection_id` at `now`, and returns whether no other connection has
+    /// been active recently.
     fn asks_alone(&self, who: u64, now: Instant) -> bool {
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
-        // Of all others the last is whoever asked right before this one began to.
+        // The most recent other connection is the one that was active just before this connection's
+        // current run of requests.
         let others_at = match &*last {
             Some(last) if last.who == who => last.others_at,
             Some(last) => Some(last.at),
@@ -80,9 +84,11 @@ impl FairShare {
 }
 
 impl Share {
-    /// The turn of one request, as long as it is held; none: it needs none, or has waited long enough.
+    /// Acquires a permit for one request. Returns `None` if the request may proceed without one,
+    /// because its connection is the only active one or the wait timed out.
     pub async fn next(&self) -> Option<OwnedSemaphorePermit> {
-        // Who asks alone is counted all the same: another may ask meanwhile.
+        // A lone connection still takes a permit if one is free, because another connection may
+        // become active in the meantime.
         let (asked, free) = (clock::now(), Arc::clone(&self.free).try_acquire_owned().ok());
         if self.of.asks_alone(self.who, asked) || free.is_some() {
             return free;
@@ -110,7 +116,7 @@ mod tests {
         let ((), third) = tokio::join!(async { drop(first) }, turns.next());
         assert!(third.is_some());
         drop((second, third));
-        assert_eq!(turns.free.available_permits(), 2, "who waited for long enough holds none");
+        assert_eq!(turns.free.available_permits(), 2, "a request that timed out waiting must not hold a permit");
     }
 
     #[test]
@@ -118,11 +124,11 @@ mod tests {
         let (company, begun) = (FairShare::of(1, LATELY), Instant::now());
         let is_alone =
             |who, after_ms| company.asks_alone(who, begun + Duration::from_millis(after_ms));
-        assert!(is_alone(1, 0) && is_alone(1, 10), "there is nobody else");
-        assert!(!is_alone(2, 20) && !is_alone(2, 900), "the first has lately");
-        assert!(!is_alone(1, 950), "so has the second");
-        assert!(!is_alone(1, 1900), "at 900");
-        assert!(is_alone(1, 1901), "longer ago than that");
+        assert!(is_alone(1, 0) && is_alone(1, 10), "no other connection is active");
+        assert!(!is_alone(2, 20) && !is_alone(2, 900), "connection 1 was active recently");
+        assert!(!is_alone(1, 950), "connection 2 was active recently");
+        assert!(!is_alone(1, 1900), "connection 2 was active at 900 ms");
+        assert!(is_alone(1, 1901), "connection 2 has been idle for more than a second");
         assert!(!is_alone(3, 2000) && !is_alone(2, 2900) && is_alone(1, 9000));
     }
 }

@@ -1,7 +1,8 @@
-//! Memory for what clients send and are sent. A request's bytes are counted as they arrive and until it
-//! is answered, an answer's until the client has taken it. There is one bound for all clients, and no
-//! address may hold more than half of it: beyond, a request is refused at once, and those under way go
-//! on. What nodes say to each other is bounded where it is said.
+//! Memory accounting for client requests and responses. A request's bytes are charged from their
+//! arrival until the response is produced, and a response's bytes until the client has received
+//! them. All clients share one limit, and a single address may use at most half of it. A request
+//! that would exceed a limit is rejected immediately, and in-flight requests continue. Peer traffic
+//! is limited separately.
 
 use super::admission::Intake;
 use super::protocol::{ClientRequest, Protocol};
@@ -22,12 +23,13 @@ use std::task::{Context, Poll};
 use tonic::body::Body;
 use tower::{Layer, Service};
 
-/// How much memory the answer to a request takes until it is sent, put into its extensions by who
-/// makes it. If there is no room, the answer is refused, unless the request may have written something.
+/// The memory that a response occupies until it is sent. The handler stores this in the response's
+/// extensions. A response that does not fit is replaced with an error, unless the request may have
+/// written data.
 #[derive(Clone, Copy, Debug)]
 pub struct AnswerBytes(pub usize);
 
-/// The memory there is.
+/// The memory budget shared by all clients.
 pub struct ClientMemory {
     bytes_max: usize,
     held: AtomicUsize,
@@ -35,7 +37,7 @@ pub struct ClientMemory {
 }
 
 impl ClientMemory {
-    /// So many bytes.
+    /// Creates a budget of `bytes_max` bytes.
     pub fn new(bytes_max: usize) -> Arc<Self> {
         Arc::new(Self { bytes_max, held: AtomicUsize::new(0), of_address: Mutex::default() })
     }
@@ -45,7 +47,8 @@ impl ClientMemory {
         let mut of_address = self.of_address.lock().unwrap_or_else(PoisonError::into_inner);
         let held = self.held.load(Ordering::Relaxed);
         let its = of_address.entry(address).or_default();
-        // One request always fits, however large: it is bounded by itself.
+        // An address's first charge is exempt from the per-address limit, because request size is
+        // limited separately.
         let fits = *its == 0 || *its + bytes <= self.bytes_max / 2;
         if !overdraw && (held + bytes > self.bytes_max || !fits) {
             if *its == 0 {
@@ -71,17 +74,18 @@ impl ClientMemory {
     }
 }
 
-/// What one request holds; given back when it is dropped. It is in the request's extensions: whoever
-/// works on although the client is gone keeps it.
+/// The memory charged to one request, released on drop. It is stored in the request's extensions,
+/// so that a task that outlives the client connection can keep it.
 pub struct Lease {
     memory: Arc<ClientMemory>,
-    /// Where it counts as a failed client request if there is no memory for it; none: it is none.
+    /// The statistics in which to count an out-of-memory rejection, or `None` if this is not a
+    /// key-value request.
     counts_at: Option<Arc<Stats>>,
     session: Arc<Session>,
     bytes: AtomicUsize,
-    /// Of them, those on their way in or out.
+    /// The part of `bytes` that is currently being received or sent.
     in_transit: AtomicUsize,
-    /// The request was admitted as a write, and may have stored something.
+    /// Whether the request was admitted as a write and may therefore have stored data.
     is_write: AtomicBool,
 }
 
@@ -102,9 +106,9 @@ impl Lease {
         })
     }
 
-    /// Records that the request is about to write. Its response is then sent even if it exceeds the memory
-    /// limit, because a refusal would tell the client to repeat a write that was applied. The excess is
-    /// charged, so new requests are refused until it is released.
+    /// Records that the request is about to write. Its response is then sent even if it exceeds the
+    /// memory limit, because a rejection would tell the client to repeat a write that was applied.
+    /// The excess is charged, so new requests are rejected until it is released.
     pub fn begin_write(&self) {
         self.is_write.store(true, Ordering::Relaxed);
     }
@@ -120,7 +124,7 @@ impl Lease {
         taken
     }
 
-    /// There is no room for it, and why.
+    /// Counts and returns an overload error for a request that does not fit in the budget.
     fn refuse(&self, why: &str) -> Failure {
         let refused = errors::overloaded(why);
         if let Some(stats) = &self.counts_at {
@@ -129,14 +133,15 @@ impl Lease {
         refused
     }
 
-    /// All of it has arrived: how long the work on it takes is not the client's fault.
+    /// Records that the transfer is complete, so that processing time is not mistaken for a stalled
+    /// client.
     fn has_arrived(&self) {
         self.session.frees(self.in_transit.swap(0, Ordering::Relaxed));
     }
 }
 
 impl Lease {
-    /// What it has taken so far.
+    /// Releases all memory charged so far.
     fn give_back(&self) {
         let bytes = self.bytes.swap(0, Ordering::Relaxed);
         self.has_arrived();
@@ -153,14 +158,14 @@ impl Drop for Lease {
     }
 }
 
-/// Counts what goes through the services it is put before.
+/// A layer that charges request and response bodies to the client memory budget.
 #[derive(Clone)]
 pub struct MemoryLayer {
-    /// What there is.
+    /// The memory budget.
     pub memory: Arc<ClientMemory>,
-    /// Which requests are taken.
+    /// Admission control, used to reject requests before their bodies are decoded.
     pub intake: Arc<Intake>,
-    /// Where those that are refused are counted.
+    /// The statistics in which rejected requests are counted.
     pub stats: Arc<Stats>,
 }
 
@@ -177,7 +182,7 @@ impl<S> Layer<S> for MemoryLayer {
     }
 }
 
-/// A service whose requests and answers are counted.
+/// A service whose request and response bodies are charged to the client memory budget.
 #[derive(Clone)]
 pub struct Counted<S> {
     inner: S,
@@ -212,8 +217,7 @@ where
             return Box::pin(self.inner.call(request));
         }
         let client = protocol.client_request(&request);
-        // A node that is overloaded spends as little as it can on saying so: what is asked is neither
-        // kept nor decoded.
+        // Keep rejections cheap under overload: the request body is neither buffered nor decoded.
         let ends = protocol.request_ends(&request);
         if let Some(client) = client
             && let Err(refused) = self.intake.has_place()
@@ -254,7 +258,8 @@ where
             }
             let bytes = answer.extensions().get::<AnswerBytes>().map_or(0, |bytes| bytes.0);
             if !held.take(bytes) {
-                let refused = held.refuse("clients take their answers too slowly");
+                let refused = held.refuse("the client memory limit was reached because clients are reading responses \
+                     too slowly");
                 return Ok(protocol.refuse(&errors::of_a_read(refused)));
             }
             Ok(answer.map(|body| Body::new(HeldBody { body, held, counts: false, rest: None })))
@@ -262,14 +267,14 @@ where
     }
 }
 
-/// What was not read of a request when it was answered.
+/// The part of a request body that was still unread when the response was produced.
 type Rest = Arc<Mutex<Option<Body>>>;
 
-/// More is not heard of a refused request: more than any that could be served.
+/// Maximum bytes drained from a rejected request. This exceeds the size of any valid request.
 const DRAINED_MAX: usize = 64 * 1024 * 1024;
 
-/// Hears a refused request to its end, and keeps nothing of it. What still came after its answer would
-/// be an error of the connection's, which HTTP/2 ends for too many of them, and all that goes by it.
+/// Reads and discards the rest of a rejected request. Data that arrives after the response counts
+/// as an HTTP/2 error, and too many of those close the connection with all of its streams.
 async fn drain(mut body: Body) {
     let mut bytes = 0;
     while let Some(Ok(frame)) = next_frame(&mut body).await {
@@ -284,7 +289,7 @@ async fn next_frame(body: &mut Body) -> Option<Result<Frame<Bytes>, tonic::Statu
     std::future::poll_fn(|context| Pin::new(&mut *body).poll_frame(context)).await
 }
 
-/// Bytes on their way out, and what they hold.
+/// Outgoing bytes that keep their memory lease alive.
 struct KeptBytes {
     bytes: Bytes,
     _held: Arc<Lease>,
@@ -296,16 +301,16 @@ impl AsRef<[u8]> for KeptBytes {
     }
 }
 
-/// What is smaller is not worth an owner.
+/// Chunks smaller than this are not worth wrapping in [`LeasedBytes`].
 const SMALL_BYTES: usize = 4096;
 
-/// The body of a request, of which what comes takes room, or of an answer, which has its room. That is
-/// given back when it was taken, or will not be.
+/// A request body, which is charged as it arrives, or a response body, which was charged in
+/// advance. The memory is released when the body has been consumed or dropped.
 struct HeldBody {
     body: Body,
     held: Arc<Lease>,
     counts: bool,
-    /// Where the body goes if nobody reads it to its end.
+    /// Receives the body if it is dropped before being read to the end.
     rest: Option<Rest>,
 }
 
@@ -324,7 +329,7 @@ impl HttpBody for HeldBody {
             _ => 0,
         };
         if !this.held.take(bytes) {
-            let why = "what clients have sent takes all the memory there is for it";
+            let why = "the memory limit for client requests has been reached";
             return Poll::Ready(Some(Err(proto::error::status(&this.held.refuse(why)))));
         }
         if this.counts {
@@ -333,7 +338,8 @@ impl HttpBody for HeldBody {
             }
             return Poll::Ready(frame);
         }
-        // What the transport is given it may keep for long: so long it has its room.
+        // The transport may buffer these bytes for a long time, so they stay charged until it drops
+        // them.
         let held = &this.held;
         Poll::Ready(frame.map(|frame| {
             let kept = |bytes| match bytes {
@@ -373,7 +379,7 @@ mod tests {
     use std::time::Duration;
     use tower::service_fn;
 
-    /// Frames of four bytes, counted as they are heard.
+    /// A body of four-byte frames that counts how many have been read.
     struct Frames {
         left: usize,
         heard: Arc<AtomicUsize>,
@@ -400,7 +406,7 @@ mod tests {
     async fn a_request_that_is_refused_in_the_middle_is_heard_to_its_end() {
         let (memory, intake, stats) = (ClientMemory::new(10), Arc::default(), Arc::default());
         let layer = MemoryLayer { memory, intake, stats };
-        // As a handler that wants one message: it answers with what went wrong with that.
+        // Like a unary handler, this responds with the error from reading the body.
         let mut service = layer.layer(service_fn(|request: Request<Body>| async move {
             let mut body = request.into_body();
             loop {
@@ -430,16 +436,16 @@ mod tests {
         let memory = ClientMemory::new(100);
         let [a, b, c] = [1, 2, 3].map(|last| IpAddr::from([10, 0, 0, last]));
         assert!(memory.charge(a, 30, false) && memory.charge(a, 20, false));
-        assert!(!memory.charge(a, 1, false), "half is its");
+        assert!(!memory.charge(a, 1, false), "one address may use at most half of the budget");
         assert!(memory.charge(b, 50, false));
-        assert!(!memory.charge(c, 1, false), "all is taken");
+        assert!(!memory.charge(c, 1, false), "the budget is exhausted");
         memory.give_back(a, 50);
         assert!(memory.charge(c, 50, false));
         memory.give_back(c, 50);
-        assert!(memory.charge(a, 50, false), "what was given back is there again");
+        assert!(memory.charge(a, 50, false), "released memory is available again");
         memory.give_back(a, 50);
         memory.give_back(b, 50);
-        assert!(memory.charge(a, 80, false), "one request fits, however large");
+        assert!(memory.charge(a, 80, false), "a single request may exceed the per-address limit");
         assert_eq!(memory.of_address.lock().unwrap().len(), 1);
     }
 }

@@ -1,23 +1,24 @@
-//! The open port. Connections are counted, have to say in time what they want, and are bounded by
-//! address; nodes have places of their own, which clients elsewhere cannot take.
+//! The listening port. Connections are limited in total and per address, and must start a request
+//! within a time limit. Peers have reserved connection slots that clients at other addresses cannot
+//! use.
 //!
-//! | file | what |
+//! | Module | Contents |
 //! |---|---|
-//! | `mod` | accepts connections, or refuses them in words |
-//! | `connect_rate` | how often one address may connect |
-//! | `session` | one connection: who it is, and when it has to end |
-//! | `serve` | the HTTP/1.1 and HTTP/2 server |
-//! | `request` | rules that apply to every request, around its handler |
-//! | `browser` | cross-origin requests and DNS rebinding |
-//! | `failures` | errors that the listener reports itself |
-//! | `coalesce` | answers of one HTTP/2 connection, sent together |
-//! | `fair_share` | how the node is shared between connections |
-//! | `admission` | which client requests are taken, and how many at once |
-//! | `memory` | memory for what clients send and are sent |
-//! | `protocol` | what requests speak, and how they are refused in it |
-//! | `timeout` | how long clients wait for an answer |
-//! | `trace` | to which trace of its client a request belongs |
-//! | `slow` | tells of requests that take long |
+//! | `mod` | Accepts connections and logs the reason for each rejection |
+//! | `connect_rate` | Per-address connection rate limit |
+//! | `session` | Per-connection identity and timeouts |
+//! | `serve` | The HTTP/1.1 and HTTP/2 server |
+//! | `request` | Rules that apply to every request, around its handler |
+//! | `browser` | Protection against cross-origin requests and DNS rebinding |
+//! | `failures` | Errors that the listener reports itself |
+//! | `coalesce` | Write coalescing for HTTP/2 responses |
+//! | `fair_share` | Fair scheduling of requests across connections |
+//! | `admission` | Admission control for client requests |
+//! | `memory` | Memory limits for request and response bodies |
+//! | `protocol` | Protocol detection and per-protocol error responses |
+//! | `timeout` | Client deadlines |
+//! | `trace` | W3C trace context propagation |
+//! | `slow` | The slow request log |
 
 pub mod admission;
 pub mod browser;
@@ -56,74 +57,79 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::either::Either;
 
-/// What a node says first on a connection that is to be a link, and is answered. No HTTP begins so, and no TLS: a
-/// kvd that knows no links but those of gRPC answers in HTTP, and is known by that.
+/// The greeting that both sides exchange at the start of a peer link. Neither HTTP nor TLS starts
+/// with these bytes. An older node that supports only gRPC links responds with HTTP, which is how
+/// it is detected.
 pub const LINK_GREETING: &[u8] = b"\0kvd link 1\n";
 
-/// A TLS handshake has to be over after so long.
+/// Time limit for a TLS handshake.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(5);
 
-/// TLS handshakes of clients at once, and of nodes. One more is closed at once: were it to wait, it
-/// would wait for those who do not mean to end theirs.
+/// Maximum concurrent TLS handshakes for clients and for nodes. Excess connections are closed
+/// immediately, because queueing would make them wait behind clients that deliberately stall their
+/// handshakes.
 const CLIENT_HANDSHAKES_MAX: usize = 256;
 const NODE_HANDSHAKES_MAX: usize = 256;
 
-/// Of those, of one address: who does not mean to end his keeps nobody else out.
+/// Maximum concurrent client handshakes per address, so that one stalling client cannot lock out
+/// the others.
 const HANDSHAKES_PER_ADDRESS_MAX: usize = 32;
 
-/// Connections that wait because their address connects too often: of one, and all together. One more is
-/// closed at once.
+/// Maximum connections delayed by the connection rate limit, per address and in total. Excess
+/// connections are closed immediately.
 const WAITING_PER_ADDRESS_MAX: u32 = 32;
 const WAITING_MAX: usize = 256;
 
-/// In the clear a member's address has so many connections more than any other may have: its links.
+/// Extra connections allowed from a member's address when TLS is off, to leave room for its peer
+/// links.
 const LINKS_PER_ADDRESS_MAX: usize = 256;
 
-/// Connections that were taken in and are not served yet.
+/// Capacity of each queue of accepted connections that are waiting to be served.
 const ACCEPTED_MAX: usize = 64;
 
-/// After an error of the listener, as of too many open files, it is left alone for so long.
+/// Delay after an accept error, such as running out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// Why a connection ends that was good when it was made.
-const NOT_TRUSTED: &str = "its certificate is not trusted any more";
+/// The reason for closing a connection whose certificate was trusted when it was opened.
+const NOT_TRUSTED: &str = "its certificate is no longer trusted";
 
-/// Why connections are refused is logged once in so long for each address and reason.
+/// Minimum interval between log lines for the same address and rejection reason.
 const TELL_EVERY: Duration = Duration::from_secs(10);
 
-/// Lines that are remembered for that.
+/// Maximum number of distinct log lines tracked for throttling.
 const LOGGED_MAX: usize = 256;
 
-/// How many may come in, and for how long.
+/// Limits on the number, rate and lifetime of connections.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Limits {
-    /// Connections of clients.
+    /// Maximum number of client connections.
     pub connections: usize,
-    /// The same of one address.
+    /// Maximum number of client connections from one address.
     pub connections_per_address: usize,
-    /// Connections that one address may make in a second, once it has made as many as it may have.
+    /// Maximum new connections per second from one address, after a burst of
+    /// `connections_per_address`.
     pub connects_per_second: NonZeroU32,
-    /// A connection ends after so long, whoever has it.
+    /// Maximum lifetime of any connection, from a client or a peer.
     pub age: Duration,
 }
 
-/// Whom an address belongs to, as far as that can be told.
+/// Identifies the IP addresses of cluster members, as far as they are known.
 pub trait Members: Send + Sync + 'static {
-    /// Whether a node of the cluster is there.
+    /// Returns whether `address` belongs to a cluster member.
     fn has(&self, address: IpAddr) -> bool;
 }
 
-/// Those taken in.
+/// The queues of accepted connections.
 pub struct Entrants {
-    /// By their certificates, or where nothing is secured by their addresses, nodes.
+    /// Connections from nodes, identified by certificate or, without TLS, by address.
     pub nodes: mpsc::Receiver<io::Result<Incoming>>,
-    /// Everybody else.
+    /// Connections from clients.
     pub clients: mpsc::Receiver<io::Result<Incoming>>,
-    /// Of either, those that turned out to make a link, and speak no HTTP.
+    /// Connections from either queue that opened with the link greeting instead of HTTP.
     pub links: mpsc::Receiver<LinkCaller<Stream>>,
 }
 
-/// Where they are sent.
+/// The sending ends of the [`AcceptedConnections`] queues.
 #[derive(Clone)]
 struct Rooms {
     nodes: mpsc::Sender<io::Result<Incoming>>,
@@ -131,7 +137,7 @@ struct Rooms {
     links: mpsc::Sender<LinkCaller<Stream>>,
 }
 
-/// The door of one node.
+/// A node's listener, which accepts connections and enforces the connection limits.
 pub struct Door {
     tls: Option<Arc<Tls>>,
     limits: Limits,
@@ -149,14 +155,14 @@ pub struct Door {
     log: Arc<ThrottledLog>,
 }
 
-/// What a connection is, secured or not.
+/// A plaintext or TLS stream.
 pub type Stream = Either<TcpStream, tokio_rustls::server::TlsStream<TcpStream>>;
 
-/// A connection that was taken in.
+/// An accepted connection.
 pub type Incoming = Coalesced<Guarded<Stream>>;
 
 impl Door {
-    /// A door that is not open yet.
+    /// Creates a listener that does not accept connections until [`Listener::start`] is called.
     pub fn new(tls: Option<Arc<Tls>>, limits: Limits, members: Arc<dyn Members>) -> Arc<Self> {
         Arc::new(Self {
             tls,
@@ -180,8 +186,8 @@ impl Door {
         })
     }
 
-    /// Takes in who comes to `listener`; with who is no node it deals on the threads of clients. Ends
-    /// when both receivers are dropped.
+    /// Starts accepting connections from `listener`. Client connections are handled on
+    /// `client_threads`. The accept loop ends when both the node and client receivers are dropped.
     pub fn open(self: &Arc<Self>, listener: TcpListener, client_threads: Handle) -> Entrants {
         let (nodes, nodes_in) = mpsc::channel(ACCEPTED_MAX);
         let (clients, clients_in) = mpsc::channel(ACCEPTED_MAX);
@@ -203,7 +209,7 @@ impl Door {
         Entrants { nodes: nodes_in, clients: clients_in, links: links_in }
     }
 
-    /// Whenever the certificates were read again, ends connections that they trust no more.
+    /// Closes connections that are no longer trusted after each certificate reload.
     async fn watch_certificates(self: Arc<Self>, mut reloads: watch::Receiver<u64>) {
         while reloads.changed().await.is_ok() {
             self.end_untrusted();
@@ -213,7 +219,7 @@ impl Door {
     fn end_untrusted(&self) {
         let Some(tls) = &self.tls else { return };
         let now = tls.now();
-        // Nobody who comes in meanwhile waits for all that.
+        // Copy the list so that new connections do not wait for the lock during verification.
         let sessions: Vec<_> = lock(&self.sessions).iter().filter_map(Weak::upgrade).collect();
         for session in sessions.iter().filter(|session| !now.still_trusts(session.chain())) {
             session.end(NOT_TRUSTED);
@@ -230,21 +236,22 @@ impl Door {
             let (stream, from) = match listener.accept().await {
                 Ok(it) => it,
                 Err(error) => {
-                    self.log.warn("nobody", &format!("cannot be taken in: {error}"));
+                    self.log.warn("an unknown address", &format!("could not be accepted: {error}"));
                     tokio::time::sleep(ACCEPT_PAUSE).await;
                     continue;
                 }
             };
             let address = from.ip().to_canonical();
             let is_member = self.members.has(address);
-            // Links of nodes are not held up, whoever else is at their addresses.
+            // Member addresses are exempt from the rate limit, so clients on the same host cannot
+            // delay peer links.
             let wait = match is_member {
                 true => Some(Duration::ZERO),
                 false => self.connect_rate.book(address, clock::now()),
             };
             let Some(wait) = wait else {
                 let often = self.limits.connects_per_second;
-                let why = format!("is refused: it connects more than {often} times a second");
+                let why = format!("rejected: more than {often} new connections per second");
                 self.log.warn(&address.to_string(), &why);
                 continue;
             };
@@ -267,7 +274,7 @@ impl Door {
                 let entered = match comes {
                     Comes::Later(place) => {
                         let often = door.limits.connects_per_second;
-                        let why = format!("waits: it connects more than {often} times a second");
+                        let why = format!("delayed: more than {often} new connections per second");
                         door.log.warn(&address.to_string(), &why);
                         tokio::time::sleep(wait).await;
                         drop(place);
@@ -282,7 +289,7 @@ impl Door {
                 let taken = door.take(stream, from, (is_member, entered));
                 let taken = tokio::time::timeout(HANDSHAKE_MAX, taken);
                 let taken = taken.await.unwrap_or_else(|_| {
-                    Err(format!("is refused: no handshake within {} s", HANDSHAKE_MAX.as_secs()))
+                    Err(format!("rejected: TLS handshake timed out after {} s", HANDSHAKE_MAX.as_secs()))
                 });
                 let taken = match taken {
                     Ok(taken) => taken,
@@ -293,13 +300,13 @@ impl Door {
                     false => (rooms.clients, of_clients),
                 };
                 let moves = taken.is_node != is_member;
-                // Where it is served, its timers are too.
+                // Create the connection's timers on the runtime that will serve it.
                 let links = rooms.links;
                 let goes_in = async move {
                     match door.guarded(taken, links, moves) {
-                        Ok(incoming) => drop(room.send(Ok(incoming)).await), // or the node stops
+                        Ok(incoming) => drop(room.send(Ok(incoming)).await), // fails only during shutdown
                         Err(error) => {
-                            door.log.warn(&address.to_string(), &format!("is lost: {error}"));
+                            door.log.warn(&address.to_string(), &format!("lost: {error}"));
                         }
                     }
                 };
@@ -311,8 +318,8 @@ impl Door {
         }
     }
 
-    /// What one more connection needs to go on; or why it is refused. In the clear it has its place at once:
-    /// there is no handshake that it could drag out.
+    /// Reserves a handshake slot for a new connection, or returns the reason for rejecting it. A
+    /// plaintext connection has no handshake to stall, so it gets its connection slot immediately.
     fn enter(self: &Arc<Self>, address: IpAddr, is_member: bool) -> Result<Entered, String> {
         match self.tls {
             Some(_) => Ok(Entered::Handshake(self.handshake(address, is_member)?)),
@@ -320,26 +327,28 @@ impl Door {
         }
     }
 
-    /// A place for one more handshake; or why there is none.
+    /// Reserves a TLS handshake slot, or returns the reason why none is available.
     fn handshake(&self, address: IpAddr, is_member: bool) -> Result<Handshake, &'static str> {
         let (places, most) = match is_member {
             true => (&self.node_handshakes, NODE_HANDSHAKES_MAX),
             false => (&self.client_handshakes, HANDSHAKES_PER_ADDRESS_MAX),
         };
         let permit = Arc::clone(places).try_acquire_owned();
-        let permit = permit.map_err(|_| "is refused: too many connect at once")?;
+        let permit = permit.map_err(|_| "rejected: too many concurrent TLS handshakes")?;
         let counted = self.handshakes_of.one_more(address, most);
-        let counted = counted.ok_or("is refused: it connects too often at once")?;
+        let counted = counted.ok_or("rejected: too many concurrent TLS handshakes from this address")?;
         Ok(Handshake { _permit: permit, _counted: counted })
     }
 
-    /// A place to wait at; or why there is none.
+    /// Reserves a slot for a connection that the rate limit delays, or returns the reason why none
+    /// is available.
     fn may_wait(&self) -> Result<OwnedSemaphorePermit, String> {
         let place = Arc::clone(&self.waiting).try_acquire_owned();
-        place.map_err(|_| "is refused: too many wait that connect too often".into())
+        place.map_err(|_| "rejected: too many connections are already delayed by the connection rate limit".into())
     }
 
-    /// Sees a handshake through, and finds a place for the connection; or says why not.
+    /// Completes the TLS handshake, if any, and reserves a connection slot. Returns the reason on
+    /// failure.
     async fn take(
         self: &Arc<Self>,
         stream: std::net::TcpStream,
@@ -347,7 +356,8 @@ impl Door {
         (is_member, entered): (bool, Entered),
     ) -> Result<Taken, String> {
         let stream = TcpStream::from_std(stream).map_err(|error| error.to_string())?;
-        // A small request would wait for the acknowledgement of the one before: 40 ms.
+        // Without `TCP_NODELAY`, a small message would wait up to 40 ms for the ACK of the previous
+        // one.
         stream.set_nodelay(true).map_err(|error| error.to_string())?;
         let (stream, chain) = match &self.tls {
             None => (Either::Left(stream), None),
@@ -375,15 +385,16 @@ impl Door {
             }
         };
         self.remember(&session);
-        // The certificates may have been read again since this handshake began; and one that goes on
-        // from an earlier session shows nothing anew.
+        // The certificates may have been reloaded since the handshake began, and a resumed TLS
+        // session does not present its certificate again.
         if self.tls.as_ref().is_some_and(|tls| !tls.now().still_trusts(session.chain())) {
-            return Err(format!("is refused: {NOT_TRUSTED}"));
+            return Err(format!("rejected: {NOT_TRUSTED}"));
         }
         Ok(Taken { stream, session, place, is_node })
     }
 
-    /// What is served of it, on the threads this runs on; `moves`: its handshake was on others.
+    /// Wraps an established connection for serving on the current runtime. `moves` indicates that
+    /// its handshake ran on the other runtime.
     fn guarded(
         &self,
         taken: Taken,
@@ -396,7 +407,8 @@ impl Door {
                 Either::Left(tcp) => tcp,
                 Either::Right(secured) => secured.get_mut().0,
             };
-            // Else the other threads would have to wake these for all it sends.
+            // Register the socket with this runtime. Otherwise the other runtime would have to wake
+            // this one for every I/O event.
             let same = std::net::TcpStream::from(tcp.as_fd().try_clone_to_owned()?);
             *tcp = TcpStream::from_std(same)?;
         }
@@ -407,15 +419,16 @@ impl Door {
 
     fn remember(&self, session: &Arc<Session>) {
         let mut sessions = lock(&self.sessions);
-        // Those that have ended go when there are as many again.
+        // Prune closed sessions only when the vector would otherwise grow.
         if sessions.len() == sessions.capacity() {
             sessions.retain(|session| session.strong_count() > 0);
         }
         sessions.push(Arc::downgrade(session));
     }
 
-    /// A place for one more connection. A node that its certificate tells always has one: there are
-    /// as many as members. In the clear those of a member's address are counted beside those of clients.
+    /// Reserves a connection slot. A node authenticated by certificate needs none, because the
+    /// number of members bounds those connections. Without TLS, connections from a member's address
+    /// are counted separately from client connections.
     fn place(self: &Arc<Self>, address: IpAddr, is_node: bool) -> Result<Option<Place>, String> {
         if is_node && self.tls.is_some() {
             return Ok(None);
@@ -424,7 +437,7 @@ impl Door {
             true => None,
             false => Some(Arc::clone(&self.clients).try_acquire_owned().map_err(|_| {
                 let most = self.limits.connections;
-                format!("is refused: {most} clients are connected, as many as may be")
+                format!("rejected: the limit of {most} client connections has been reached")
             })?),
         };
         let (tally, most) = match (is_node, self.limits.connections_per_address) {
@@ -434,13 +447,13 @@ impl Door {
         match tally.one_more(address, most) {
             Some(counted) => Ok(Some(Place { _permit: permit, _counted: counted })),
             None => Err(format!(
-                "is refused: it has {most} connections, as many as one address may have"
+                "rejected: the limit of {most} connections per address has been reached"
             )),
         }
     }
 }
 
-/// Logs why connections are refused: the same line once in `TELL_EVERY`, however many there are.
+/// Logs rejected connections, emitting each distinct line at most once per `LOG_INTERVAL`.
 #[derive(Default)]
 pub struct ThrottledLog(Mutex<HashMap<String, Instant>>);
 
@@ -451,12 +464,12 @@ impl ThrottledLog {
         let now = clock::now();
         logged.retain(|_, at| at.elapsed() < TELL_EVERY);
         if logged.len() < LOGGED_MAX && logged.insert(line, now).is_none() {
-            tracing::warn!("a connection from {who} {what}");
+            tracing::warn!("connection from {who} {what}");
         }
     }
 }
 
-/// A connection whose handshake is over.
+/// A connection that has completed its handshake.
 struct Taken {
     stream: Stream,
     session: Arc<Session>,
@@ -464,47 +477,47 @@ struct Taken {
     is_node: bool,
 }
 
-/// What a connection that has just come was given.
+/// The reservation given to a newly arrived connection.
 enum Comes {
     In(Entered),
-    /// A place to wait at.
+    /// The connection is delayed by the rate limit and holds a waiting slot.
     Later(OwnedSemaphorePermit),
 }
 
-/// What a connection that goes on was given.
+/// The slot held by a connection that has passed the rate limit.
 enum Entered {
     Handshake(Handshake),
     Placed(Option<Place>),
 }
 
-/// The place of one handshake.
+/// A slot for one TLS handshake, released on drop.
 struct Handshake {
     _permit: OwnedSemaphorePermit,
     _counted: Counted,
 }
 
-/// The place of one connection.
+/// A slot for one connection, released on drop.
 struct Place {
     _permit: Option<OwnedSemaphorePermit>,
     _counted: Counted,
 }
 
-/// How many there are of each address.
+/// Counts connections or handshakes per IP address.
 #[derive(Clone, Default)]
 struct Tally(Arc<Mutex<HashMap<IpAddr, usize>>>);
 
-/// One of them, as long as it lives.
+/// A guard that decrements an address's count on drop.
 struct Counted {
     tally: Tally,
     address: IpAddr,
 }
 
 impl Tally {
-    /// Counts one more, unless there are `most`.
+    /// Increments the count for `address`, unless it has already reached `limit`.
     fn one_more(&self, address: IpAddr, most: usize) -> Option<Counted> {
         let mut counts = lock(&self.0);
         let count = counts.entry(address).or_default();
-        // Not 0 before: what is 0 is not kept.
+        // With a nonzero limit, this early return never leaves a zero count in the map.
         if *count >= most {
             return None;
         }
@@ -525,7 +538,7 @@ impl Drop for Counted {
     }
 }
 
-/// Agrees on TLS, with the certificates in force now.
+/// Performs the TLS handshake with the current certificates.
 async fn secure(
     mut stream: TcpStream,
     tls: &Tls,
@@ -533,22 +546,23 @@ async fn secure(
     const HANDSHAKE: u8 = 22;
     let mut first = [0];
     match stream.peek(&mut first).await {
-        Ok(0) => return Err("said nothing and closed".into()),
+        Ok(0) => return Err("closed before sending any data".into()),
         Ok(_) if first[0] != HANDSHAKE => {
             send_away(&mut stream).await;
-            return Err("is refused: it speaks no TLS, and this port nothing else".into());
+            return Err("rejected: the client does not use TLS, which this port requires".into());
         }
         Ok(_) => {}
-        Err(error) => return Err(format!("is lost: {error}")),
+        Err(error) => return Err(format!("lost: {error}")),
     }
     let acceptor = TlsAcceptor::from(Arc::clone(&tls.now().server));
     acceptor
         .accept(stream)
         .await
-        .map_err(|error| format!("is refused: it {}", proto::tls::words(&error)))
+        .map_err(|error| format!("rejected: the client {}", proto::tls::words(&error)))
 }
 
-/// Tells who speaks no TLS to do so, in what he speaks.
+/// Tells a plaintext client, in its own HTTP version, that this port requires TLS. `kvctl` matches
+/// on the text "speaks TLS".
 async fn send_away(stream: &mut TcpStream) {
     const WORDS: &str = "speaks TLS: connect over https, with the CA that signed its certificate";
     let mut said = [0; PREFACE.len()];
@@ -561,9 +575,10 @@ async fn send_away(stream: &mut TcpStream) {
         )
         .into_bytes(),
     };
-    let _ = stream.write_all(&answer).await; // it may be gone
+    let _ = stream.write_all(&answer).await; // the client may have disconnected
     let _ = stream.shutdown().await;
-    // What it sent beside is read, at most so much: closed over it, the answer would be lost.
+    // Drain a bounded amount of input. Closing a socket with unread data resets the connection,
+    // which would discard the response.
     let mut rest = [0; 4096];
     for _ in 0..16 {
         match tokio::time::timeout(Duration::from_millis(200), stream.read(&mut rest)).await {

@@ -1,4 +1,4 @@
-//! What a request speaks: gRPC, or plain HTTP. Refusals are written accordingly.
+//! Detects whether a request uses gRPC or plain HTTP, and encodes errors in the matching format.
 
 use super::failures;
 use crate::errors::Failure;
@@ -12,37 +12,38 @@ use proto::v1::{ErrorCode, ErrorDetail, Outcome, ReplicaAnswer};
 use serde_json::{Value, json};
 use tonic::body::Body;
 
-/// Where keys are under HTTP.
+/// The path prefix of the HTTP key-value API.
 pub const KV_PATH: &str = "/v1/kv/";
 
-/// What a writer has seen, in requests and answers.
+/// The header that carries the causal context in requests and responses.
 pub const CONTEXT: HeaderName = HeaderName::from_static("kvd-context");
 
-/// Makes a write that is sent again the same one.
+/// The header that carries the request ID, which makes retries of a write idempotent.
 pub const REQUEST_ID: HeaderName = HeaderName::from_static("kvd-request-id");
 
-/// What a request speaks.
+/// The protocol of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Protocol {
     /// gRPC, over HTTP/2.
     Grpc,
-    /// HTTP, of whichever version.
+    /// Plain HTTP of any version.
     Http,
 }
 
-/// What an application asks for.
+/// The kind of a key-value request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ClientRequest {
-    /// Nothing is changed by it.
+    /// A request that does not modify data.
     Read,
-    /// A put or a delete.
+    /// A request that may modify data, such as a put or a delete.
     Write,
 }
 
 impl Protocol {
-    /// A request is gRPC only if its method, path and content type all say so. The content type
-    /// alone proves nothing, because an HTTP client may store a value of any type. The path alone is
-    /// not enough either: a web page can post to it, but cannot send this type without a preflight.
+    /// Detects the protocol of a request. A request is gRPC only if its method, path and content
+    /// type all say so. The content type alone proves nothing, because an HTTP client may store a
+    /// value of any type. The path alone is not enough either: a web page can post to it, but
+    /// cannot send this type without a preflight.
     pub fn of<B>(request: &Request<B>) -> Self {
         let is_grpc = request.method() == Method::POST
             && request.headers().get(CONTENT_TYPE).is_some_and(is_grpc_content_type)
@@ -50,7 +51,7 @@ impl Protocol {
         if is_grpc { Self::Grpc } else { Self::Http }
     }
 
-    /// What an application asks for with it; `None`: it is not an application's.
+    /// Classifies a key-value request as a read or a write. Returns `None` for other requests.
     pub fn client_request<B>(self, request: &Request<B>) -> Option<ClientRequest> {
         let path = request.uri().path();
         let is_read = match self {
@@ -63,12 +64,13 @@ impl Protocol {
         Some(if is_read { ClientRequest::Read } else { ClientRequest::Write })
     }
 
-    /// Whether the request is a call of the gRPC service that only nodes use.
+    /// Returns whether the request calls the gRPC service that only nodes use.
     pub fn is_from_peer<B>(self, request: &Request<B>) -> bool {
         self == Self::Grpc && request.uri().path().starts_with("/kvd.v1.Replica/")
     }
 
-    /// Whether the request is known to change nothing, so that its failure has no outcome.
+    /// Returns whether the request is known to be read-only, so that its failure has no write
+    /// outcome.
     pub fn is_read<B>(self, request: &Request<B>) -> bool {
         match self {
             Self::Grpc => self.client_request(request) == Some(ClientRequest::Read),
@@ -76,8 +78,8 @@ impl Protocol {
         }
     }
 
-    /// Whether it ends whatever the answer is, and can be heard to its end: it is a single message, and
-    /// does not wait to be told to go on.
+    /// Returns whether the request body can be drained regardless of the response, because it is a
+    /// single message and does not wait for `100 Continue`.
     pub fn request_ends<B>(self, request: &Request<B>) -> bool {
         match self {
             Self::Grpc => request.uri().path().starts_with("/kvd.v1."),
@@ -85,7 +87,7 @@ impl Protocol {
         }
     }
 
-    /// The answer to a request that failed.
+    /// Builds the response for a failed request in this protocol.
     pub fn refuse(self, failure: &Failure) -> Response<Body> {
         match self {
             Self::Grpc => proto::error::status(failure).into_http(),
@@ -94,7 +96,8 @@ impl Protocol {
     }
 }
 
-/// Whether a path has the form `/package.Service/Method`, which no path of the HTTP API has.
+/// Returns whether a path has the form `/package.Service/Method`, which no path of the HTTP API
+/// has.
 pub fn is_grpc_path(path: &str) -> bool {
     let parts = path.strip_prefix('/').and_then(|path| path.split_once('/'));
     parts.is_some_and(|(service, method)| service.contains('.') && !method.contains('/'))
@@ -122,7 +125,7 @@ fn refuse_http(failure: &Failure) -> Response<Body> {
     answer
 }
 
-/// An answer with a JSON document, which ends its line.
+/// Builds a response that contains a newline-terminated JSON document.
 pub fn json_answer(status: u16, document: &Value) -> Response<Body> {
     let mut answer = Response::new(Body::new(format!("{document}\n")));
     *answer.status_mut() =
@@ -133,13 +136,13 @@ pub fn json_answer(status: u16, document: &Value) -> Response<Body> {
     answer
 }
 
-/// What to send again with a write whose outcome is not known.
+/// Returns the headers to send when retrying a write whose outcome is unknown.
 fn repeats(failure: &ErrorDetail) -> [(HeaderName, String); 2] {
     let id = proto::format::hex(&failure.request_id);
     [(CONTEXT, context::to_text(&failure.context)), (REQUEST_ID, id)]
 }
 
-/// An error as programs read it.
+/// Converts an error to its JSON representation.
 pub fn to_json(failure: &ErrorDetail) -> Value {
     let code = match failure.code() {
         ErrorCode::Unspecified => "INTERNAL",
@@ -172,7 +175,7 @@ pub fn to_json(failure: &ErrorDetail) -> Value {
     }
     if let Some(there) = &failure.current {
         match str::from_utf8(&there.value) {
-            _ if there.value.len() as u64 != there.size => {} // too long to be told here
+            _ if there.value.len() as u64 != there.size => {} // the value was too large to include
             Ok(text) => add("value", json!(text)),
             Err(_) => add("value_b64", json!(STANDARD.encode(&there.value))),
         }

@@ -96,8 +96,9 @@ async fn with_time_limit(
     }
     match protocol {
         Protocol::Grpc => Ok(Status::cancelled("Timeout expired").into_http()),
-        // A handler that is waiting for the body now fails by itself, and knows that it stored nothing.
-        // Any other is bounded by its own deadline, and its response is more precise than "unknown".
+        // A handler that is still waiting for the body now fails on its own and knows that it
+        // stored nothing. Any other handler is bounded by its own deadline, and its response is
+        // more precise than "unknown".
         Protocol::Http => timeout_at((started + ANSWER_MAX).into(), response)
             .await
             .unwrap_or_else(|_| Err(failures::timed_out(ANSWER_MAX))),

@@ -34,13 +34,13 @@ const RESETS_MAX: usize = 20;
 /// The HTTP server of one port.
 #[derive(Clone)]
 pub struct Server<H> {
-    /// Handles the requests.
+    /// The handler for all requests on this port.
     pub handler: H,
-    /// Which browser requests are accepted.
+    /// The policy that decides which browser requests are accepted.
     pub browsers: Arc<BrowserPolicy>,
     /// Age at which a connection is shut down gracefully.
     pub connection_age: Duration,
-    /// Starts a graceful shutdown of all connections.
+    /// A token whose cancellation starts a graceful shutdown of all connections.
     pub stop: CancellationToken,
 }
 

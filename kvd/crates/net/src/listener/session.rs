@@ -1,5 +1,5 @@
-//! One connection of a client or a node: who is at the other end, what is kept for it in memory, and
-//! when it has to end although neither side closed it.
+//! Per-connection state for clients and peers: the remote identity, the memory charged to the
+//! connection, and the timeouts that close it.
 
 use super::fair_share::Share;
 use super::{LINK_GREETING, ThrottledLog};
@@ -19,10 +19,11 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::{Sleep, sleep};
 use tonic::transport::server::Connected;
 
-/// A connection on which the HTTP/2 preface is not complete after so long ends.
+/// Time limit for receiving the first 24 bytes of a connection, which is the length of the HTTP/2
+/// preface.
 const PREFACE_MAX: Duration = Duration::from_secs(5);
 
-/// One on which nothing was asked for so long ends.
+/// Time after which a connection without requests is closed.
 const IDLE_MAX: Duration = Duration::from_secs(600);
 
 /// Time limit for the headers of an HTTP/1.1 request, counted from their first byte.
@@ -31,45 +32,48 @@ const HEAD_MAX: Duration = Duration::from_secs(30);
 /// The value of `Session::head_started_ms` while no request headers are arriving.
 const NO_HEAD: u64 = u64::MAX;
 
-/// One for which memory is held and that moves less than [`PACE_BYTES`] in so long ends.
+/// A connection with pending request or response data is closed if it transfers less than
+/// [`PROGRESS_BYTES_MIN`] within this time.
 const STALL_MAX: Duration = Duration::from_secs(30);
 const PACE_BYTES: u64 = 64 * 1024;
 
-/// After its age is over a connection may go on for so long with what is under way, and no longer than
-/// it was old.
+/// Time that in-flight requests get to finish after a connection reaches its maximum age. The grace
+/// period never exceeds that age.
 const GRACE: Duration = Duration::from_secs(30);
 
-/// How often all that is looked at.
+/// Interval between checks of a connection's timeouts.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// The preface of HTTP/2, bytes.
+/// Length of the HTTP/2 preface in bytes.
 const PREFACE_BYTES: u64 = 24;
 
-/// One connection, as all that serves it sees it.
+/// The state of one connection, shared by everything that serves it.
 pub struct Session {
-    /// Where it comes from.
+    /// The remote socket address.
     pub from: SocketAddr,
-    /// Its certificate and what that says; none: it showed none.
+    /// The remote certificate chain and its parsed fields, or `None` if no certificate was
+    /// presented.
     identity: Option<Identity>,
     is_node: bool,
     opened: Instant,
     age_max: Duration,
-    /// Requests under way, bodies of their answers included.
+    /// The number of in-flight requests, including those whose response bodies are still being
+    /// sent.
     open: AtomicU32,
-    /// Bytes kept in memory for them.
+    /// The bytes charged for requests and responses that are being transferred.
     held: AtomicUsize,
     /// Milliseconds after `opened` at which a request last began or ended.
     active_ms: AtomicU64,
     /// Milliseconds after `opened` at which an incomplete HTTP/1.1 request head began to arrive.
     head_started_ms: AtomicU64,
-    /// The connection did not begin with the HTTP/2 preface.
+    /// Whether the connection began with something other than the HTTP/2 preface.
     is_http1: AtomicBool,
-    /// Bytes read from it and written to it.
+    /// The total bytes read from and written to the connection.
     read: AtomicU64,
     written: AtomicU64,
-    /// It is to end now, and why.
+    /// The reason for closing the connection, if a close has been requested.
     ended: Mutex<Option<&'static str>>,
-    /// Nodes' links are watched by the nodes, and have bounds of their own.
+    /// Whether the connection is a peer link. Links have their own health checks and limits.
     is_link: AtomicBool,
     share: Share,
 }
@@ -80,8 +84,8 @@ struct Identity {
 }
 
 impl Session {
-    /// One that begins. `is_node`: what its certificate says; where nothing is secured everybody may
-    /// be one.
+    /// Creates the state for a new connection. `is_node` indicates a node certificate. Without TLS
+    /// it is always true, because any connection may be from a node.
     pub fn new(
         from: SocketAddr,
         is_node: bool,
@@ -115,22 +119,23 @@ impl Session {
         }))
     }
 
-    /// The address it comes from.
+    /// Returns the remote IP address.
     pub fn ip(&self) -> IpAddr {
         self.from.ip()
     }
 
-    /// The name in its certificate; none: it showed none.
+    /// Returns the common name in the remote certificate, or `None` if no certificate was
+    /// presented.
     pub fn name(&self) -> Option<&str> {
         self.identity.as_ref().map(|identity| identity.facts.name.as_str())
     }
 
-    /// Whether a node may be at the other end.
+    /// Returns whether the remote side is allowed to act as a node.
     pub fn may_be_node(&self) -> bool {
         self.is_node
     }
 
-    /// Who that is, for people.
+    /// Describes the remote side for messages, by certificate name and address.
     pub fn who(&self) -> String {
         match self.name() {
             Some(name) => format!("{name} ({})", self.from),
@@ -138,23 +143,24 @@ impl Session {
         }
     }
 
-    /// The certificates it showed.
+    /// Returns the certificate chain that the remote side presented.
     pub fn chain(&self) -> &[CertificateDer<'static>] {
         self.identity.as_ref().map_or(&[], |identity| &identity.chain)
     }
 
-    /// It carries a node's link.
+    /// Marks the connection as a peer link, which exempts it from the idle, header and stall
+    /// timeouts.
     pub fn carries_link(&self) {
         self.is_link.store(true, Ordering::Relaxed);
     }
 
-    /// The turn of one of its requests, as long as it is held; none: it needs none, or has waited long
-    /// enough.
+    /// Acquires a fair-share permit for one request. Returns `None` if the request may proceed
+    /// without one.
     pub async fn turn(&self) -> Option<OwnedSemaphorePermit> {
         self.share.next().await
     }
 
-    /// It ends, at the latest in a second.
+    /// Requests that the connection be closed, which happens within a second.
     pub fn end(&self, why: &'static str) {
         self.ended.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(why);
     }
@@ -210,34 +216,35 @@ impl Session {
         self.read.load(Ordering::Relaxed) + self.written.load(Ordering::Relaxed)
     }
 
-    /// Why it has to end now, if it has to. `pace` is when it last moved enough.
+    /// Returns the reason for closing the connection now, if there is one. `progress` tracks when
+    /// the connection last transferred enough data.
     fn judge(&self, pace: &mut Pace) -> Option<&'static str> {
         if let Some(why) = *self.ended.lock().unwrap_or_else(PoisonError::into_inner) {
             return Some(why);
         }
         let age = self.opened.elapsed();
         if age > PREFACE_MAX && self.read.load(Ordering::Relaxed) < PREFACE_BYTES {
-            return Some("it did not say what it wants in time");
+            return Some("timed out waiting for the first request");
         }
         if age > self.age_max + GRACE.min(self.age_max) {
-            return Some("it is too old");
+            return Some("maximum connection age exceeded");
         }
         if self.is_link.load(Ordering::Relaxed) {
             return None;
         }
         let head_started = Duration::from_millis(self.head_started_ms.load(Ordering::Relaxed));
         if age.saturating_sub(head_started) > HEAD_MAX {
-            return Some("its request headers did not arrive in time");
+            return Some("timed out waiting for request headers");
         }
         let active = Duration::from_millis(self.active_ms.load(Ordering::Relaxed));
         if self.open.load(Ordering::Relaxed) == 0 && age.saturating_sub(active) > IDLE_MAX {
-            return Some("it was idle for too long");
+            return Some("idle timeout exceeded");
         }
         let moved = self.moved();
         if self.held.load(Ordering::Relaxed) == 0 || moved >= pace.moved + PACE_BYTES {
             *pace = Pace { moved, at: clock::now() };
         }
-        (pace.at.elapsed() > STALL_MAX).then_some("it takes what it asked for too slowly")
+        (pace.at.elapsed() > STALL_MAX).then_some("the client is transferring data too slowly")
     }
 }
 
@@ -246,41 +253,42 @@ struct Pace {
     at: Instant,
 }
 
-/// What the connection's bytes go through. It ends by an error when the session has to.
+/// A stream wrapper that enforces the session's timeouts by returning an I/O error.
 pub struct Guarded<S> {
-    /// None: it was handed over.
+    /// The underlying stream, or `None` after it was handed over to the peer link server.
     stream: Option<S>,
     session: Arc<Session>,
     look: Pin<Box<Sleep>>,
     pace: Pace,
-    /// There while nothing was read from it.
+    /// The state for protocol detection, present until the first byte has been read.
     unread: Option<Unread<S>>,
-    /// It speaks TLS, and was told that nobody here does.
+    /// Whether the client attempted TLS on a plaintext port and was rejected.
     sent_away: bool,
-    /// Its place among the connections, given back with it.
+    /// The connection slot, which is released when this stream is dropped.
     place: Box<dyn Send>,
 }
 
-/// Who does not speak HTTP is known by the first byte.
+/// The destinations for connections whose first byte shows that they are not HTTP.
 pub struct Unread<S> {
-    /// Nothing secures the connection: where to tell of who thinks otherwise.
+    /// The log for rejected TLS attempts. Set only if the port does not use TLS.
     pub in_the_clear: Option<Arc<ThrottledLog>>,
-    /// Who serves links.
+    /// The queue of the peer link server.
     pub links: mpsc::Sender<LinkCaller<S>>,
 }
 
-/// A node that makes a link.
+/// An inbound connection from a node that is opening a peer link.
 pub struct LinkCaller<S> {
     /// The connection.
     pub stream: Guarded<S>,
-    /// What it has said already.
+    /// The bytes already read from the connection.
     pub heard: Vec<u8>,
-    /// Who it is.
+    /// The session that identifies the remote node.
     pub session: Arc<Session>,
 }
 
 impl<S> Guarded<S> {
-    /// Watches over `stream`. `place` is dropped with it.
+    /// Wraps `stream` to enforce the timeouts of `session`. `slot` is dropped together with the
+    /// stream.
     pub fn new(stream: S, unread: Unread<S>, session: Arc<Session>, place: Box<dyn Send>) -> Self {
         Self::of(stream, Some(unread), session, place)
     }
@@ -296,8 +304,9 @@ impl<S> Guarded<S> {
         Self { stream: Some(stream), session, look, pace, unread, sent_away: false, place }
     }
 
-    /// Looks at what was said first. Returns whether it is none of HTTP's, which is then told that the connection
-    /// is closed.
+    /// Inspects the first bytes, and hands off a peer link or rejects an unexpected TLS handshake.
+    /// Returns `true` if the connection is not HTTP, in which case the HTTP server sees it as
+    /// closed.
     fn is_elsewhere(&mut self, unread: Unread<S>, heard: &[u8]) -> bool {
         const HANDSHAKE: u8 = 22;
         if heard[0] == LINK_GREETING[0] {
@@ -305,22 +314,23 @@ impl<S> Guarded<S> {
             let place = std::mem::replace(&mut self.place, Box::new(()));
             let session = Arc::clone(&self.session);
             let stream = Self::of(stream, None, Arc::clone(&session), place);
-            // Were nobody there to take it, the other side would find it closed.
+            // If the queue is full or closed, the connection is dropped and the peer sees it close.
             let _ = unread.links.try_send(LinkCaller { stream, heard: heard.to_vec(), session });
             return true;
         }
         let Some(log) = unread.in_the_clear.filter(|_| heard[0] == HANDSHAKE) else { return false };
         let from = self.session.ip().to_string();
-        log.warn(&from, "is refused: it speaks TLS, and this port does not");
+        log.warn(&from, "rejected: the client uses TLS, but this port does not");
         self.sent_away = true;
         true
     }
 
-    /// Called where the connection waits, so that it is woken to be judged.
+    /// Checks the session's timeouts. Called whenever I/O is pending, so that the task is woken for
+    /// the next check.
     fn look(&mut self, context: &mut Context<'_>) -> io::Result<()> {
         while self.look.as_mut().poll(context).is_ready() {
             if let Some(why) = self.session.judge(&mut self.pace) {
-                tracing::debug!(from = %self.session.who(), why, "a connection is closed");
+                tracing::debug!(from = %self.session.who(), why, "closing connection");
                 return Err(io::Error::new(io::ErrorKind::TimedOut, why));
             }
             self.look.set(sleep(LOOK_EVERY));
@@ -341,7 +351,7 @@ impl<S> Guarded<S> {
 }
 
 fn handed_over() -> io::Error {
-    io::Error::new(io::ErrorKind::BrokenPipe, "the connection was handed over")
+    io::Error::new(io::ErrorKind::BrokenPipe, "the connection was handed over to the peer link server")
 }
 
 impl<S> Connected for Guarded<S> {
@@ -353,16 +363,18 @@ impl<S> Connected for Guarded<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Guarded<S> {
-    /// Says in the clear that nobody speaks TLS here, which is itself no TLS.
+    /// Replies in plaintext that this port does not use TLS, which makes the client's handshake
+    /// fail.
     fn send_away(&mut self, context: &mut Context<'_>) {
-        let words = sending_away("speaks no TLS: connect over http");
+        let words = sending_away("does not use TLS: connect over http");
         if let Some(stream) = &mut self.stream {
-            let _ = Pin::new(stream).poll_write(context, &words); // there is room for the first
+            let _ = Pin::new(stream).poll_write(context, &words); // the first write always fits in the socket buffer
         }
-        self.session.end("it speaks TLS, and this port does not");
+        self.session.end("the client uses TLS, but this port does not");
     }
 
-    /// Hears who was sent away to the end: closed over what it still says, the answer would be lost.
+    /// Discards input from a rejected client until it disconnects. Closing a socket with unread
+    /// data would reset the connection and discard the reply.
     fn hear_out(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut bytes = [0; 1024];
         loop {
@@ -370,7 +382,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Guarded<S> {
             let Some(stream) = &mut self.stream else { return Poll::Ready(Ok(())) };
             match Pin::new(stream).poll_read(context, &mut heard) {
                 Poll::Ready(Ok(())) if !heard.filled().is_empty() => {}
-                Poll::Ready(_) => return Poll::Ready(Err(io::Error::other("it was sent away"))),
+                Poll::Ready(_) => return Poll::Ready(Err(io::Error::other("the connection was rejected"))),
                 Poll::Pending => return self.or_look(context, Poll::Pending),
             }
         }

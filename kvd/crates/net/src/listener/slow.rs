@@ -1,5 +1,5 @@
-//! Client requests that take long: the log says which, and where the time went. So it does of what a node does for
-//! those of others.
+//! The slow request log, which shows where the time was spent. It covers client requests and the
+//! work that this node does for requests coordinated by its peers.
 
 use super::trace::Trace;
 use crate::errors::{Failure, key_text};
@@ -12,91 +12,91 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Lines a second, at most. The next says how many were left out.
+/// Maximum log lines per second. The next line reports how many were suppressed.
 const LINES_PER_SECOND: u32 = 10;
 
 tokio::task_local! {
-    /// How long the request that is worked on waited for its turn.
+    /// The time that the current request has spent queued.
     static TURN: Cell<Duration>;
 }
 
-/// The request that is worked on has waited so long for its turn.
+/// Adds `time` to the queue wait of the current request.
 pub(super) fn waited(time: Duration) {
-    let _ = TURN.try_with(|turn| turn.set(turn.get() + time)); // of others it is not asked
+    let _ = TURN.try_with(|turn| turn.set(turn.get() + time)); // ignored outside a tracked request
 }
 
-/// What a request asks for, as the log names it.
+/// The description of a client request in the slow request log.
 #[derive(Clone, Debug)]
 pub struct Asked {
-    /// `get`, `put`, …
+    /// The operation name, such as `get` or `put`.
     pub verb: &'static str,
-    /// Where.
+    /// The name of the keyspace.
     pub keyspace: String,
-    /// Of what; empty: of more than one key.
+    /// The key, or empty if the request covers several keys.
     pub key: bytes::Bytes,
 }
 
-/// Who took part in a request, and who coordinated it.
+/// The replicas that took part in a request, and the name of its coordinator.
 pub type Parts<'a> = (&'a [ReplicaAnswer], &'a str);
 
-/// What a node does for a request that another was asked.
+/// A description of work that this node does for a request received by another node.
 #[derive(Clone, Debug)]
 pub struct Part {
-    /// What it is.
+    /// The kind of work.
     pub task: Task,
-    /// The id of the keyspace.
+    /// The ID of the keyspace.
     pub keyspace: u64,
-    /// The first of its keys, or none.
+    /// The first key of the call, or empty if it has none.
     pub key: bytes::Bytes,
-    /// How many it has.
+    /// The number of keys in the call.
     pub keys: usize,
-    /// When the call came.
+    /// The time at which the call arrived.
     pub since: Instant,
 }
 
-/// Kinds of it.
+/// The kind of work that a peer requests from this node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Task {
-    /// To read copies.
+    /// Reading local copies of keys.
     Read,
-    /// To store some.
+    /// Storing copies of keys.
     Write,
-    /// To keep one for a replica that is down.
+    /// Storing a hint for a replica that is down.
     Hint,
-    /// To promise or take something in a linearizable keyspace.
+    /// A Paxos prepare or accept in a linearizable keyspace.
     Decide,
-    /// To see to it that a key there is decided.
+    /// Running Paxos to determine a key's decided state on behalf of a peer.
     Settle,
-    /// To read a range.
+    /// Reading a key range.
     Scan,
-    /// To coordinate a write.
+    /// Coordinating a forwarded write.
     Coordinate,
 }
 
 impl Task {
-    /// What the log calls it, and where its time goes.
+    /// Returns the log name of this kind of work, and a label for where its time is spent.
     fn words(self) -> (&'static str, &'static str) {
         match self {
-            Self::Read => ("read", "own disk"),
-            Self::Write => ("write", "own disk"),
-            Self::Hint => ("hint", "own disk"),
-            Self::Decide => ("decision", "own disk"),
-            Self::Settle => ("settling", "own disk and other replicas"),
-            Self::Scan => ("scan", "own disk"),
-            Self::Coordinate => ("forwarded write", "own disk and other replicas"),
+            Self::Read => ("read", "local disk"),
+            Self::Write => ("write", "local disk"),
+            Self::Hint => ("hint", "local disk"),
+            Self::Decide => ("decision", "local disk"),
+            Self::Settle => ("settling", "local disk and other replicas"),
+            Self::Scan => ("scan", "local disk"),
+            Self::Coordinate => ("forwarded write", "local disk and other replicas"),
         }
     }
 }
 
-/// Tells of slow requests.
+/// The slow request log.
 #[derive(Debug, Default)]
 pub struct SlowRequests {
-    /// Those that take longer; 0: none.
+    /// The duration above which a request is logged, in milliseconds. Zero disables the log.
     after_ms: AtomicU32,
     lines: Mutex<Lines>,
 }
 
-/// What was told in the last second.
+/// Rate-limiting state for the current one-second window.
 #[derive(Debug, Default)]
 struct Lines {
     since: Option<Instant>,
@@ -105,12 +105,13 @@ struct Lines {
 }
 
 impl SlowRequests {
-    /// Tells of those that take longer than this from now on; 0: of none.
+    /// Sets the duration above which requests are logged. Zero disables the log.
     pub fn tell_after(&self, after_ms: u32) {
         self.after_ms.store(after_ms, Ordering::Relaxed);
     }
 
-    /// Whether a request that began then is told of if it ends now: then it is to say who took part.
+    /// Returns whether a request that started at `began` would be logged if it ended now. Its reply
+    /// must then include the per-replica results.
     pub fn is_slow(&self, began: Instant) -> bool {
         self.is_long(began.elapsed())
     }
@@ -120,8 +121,9 @@ impl SlowRequests {
         after_ms > 0 && took.as_millis() > after_ms.into()
     }
 
-    /// Tells of a part in another node's request if that took long. Its turn came when it `began`; `outcome`: why it
-    /// failed, if it did; none: it had no end in time. `names` are those of the other node and of the keyspace.
+    /// Records the end of a peer's call, and logs the call if it was slow. `began` is when the call
+    /// left the queue. `outcome` is `None` if it timed out. `names` returns the names of the
+    /// calling node and the keyspace.
     pub fn part_ended(
         &self,
         part: &Part,
@@ -141,7 +143,7 @@ impl SlowRequests {
             let (caller, keyspace) = names();
             let went = match outcome {
                 Some(_) => format!("{place} {}", ms(now.duration_since(began))),
-                None => format!("{place} had not answered"),
+                None => format!("no response from {place}"),
             };
             let turn = ms(began.duration_since(part.since));
             let key = (!part.key.is_empty()).then(|| key_text(&part.key));
@@ -154,13 +156,13 @@ impl SlowRequests {
                 keys,
                 failed,
                 left_out,
-                "slow {task} for {caller}: {turn} until its turn; {went}"
+                "slow {task} for {caller}: {turn} queued; {went}"
             );
         }
     }
 
-    /// Sees a request to its end, and tells of it if that took long. `parts` are those of a reply, `own_name` is
-    /// that of this node.
+    /// Runs a client request and logs it if it was slow. `parts` extracts the replicas and
+    /// coordinator from the reply, and `own_name` returns this node's name.
     pub async fn watch<T>(
         &self,
         asked: Asked,
@@ -193,7 +195,8 @@ impl SlowRequests {
         outcome
     }
 
-    /// Whether one more line may be logged now; with how many were not since the last, if any.
+    /// Applies the log's rate limit. Returns `None` if the line must be suppressed. Otherwise
+    /// returns the number of lines suppressed since the last one, if any.
     fn one_more(&self, now: Instant) -> Option<Option<u64>> {
         let mut lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
         if lines.since.is_none_or(|since| now.duration_since(since) >= Duration::from_secs(1)) {
@@ -212,15 +215,15 @@ fn ms(time: Duration) -> String {
     format!("{:.1} ms", time.as_secs_f64() * 1e3)
 }
 
-/// Until the request had its turn, and until each replica had done its part. It may be another node that
-/// coordinated it; nobody is named where it was this one, or it failed.
+/// Formats the queue wait and each replica's latency. The coordinator is named only if it was
+/// another node and the request succeeded.
 fn where_it_went(
     turn: Duration,
     replicas: &[ReplicaAnswer],
     coordinator: &str,
     own_name: &str,
 ) -> String {
-    let mut parts = vec![format!("{} until its turn", ms(turn))];
+    let mut parts = vec![format!("{} queued", ms(turn))];
     if !coordinator.is_empty() && coordinator != own_name {
         parts.push(format!("coordinated by {coordinator}"));
     }
@@ -229,9 +232,9 @@ fn where_it_went(
         let node = &replica.node;
         parts.push(match replica.verdict() {
             Verdict::NotAsked => continue,
-            Verdict::Pending => format!("{node} had not answered"),
+            Verdict::Pending => format!("no response from {node}"),
             Verdict::Failed => format!("{node} failed after {took}: {}", replica.error),
-            _ if node == own_name => format!("own disk {took}"),
+            _ if node == own_name => format!("local disk {took}"),
             _ => format!("{node} {took}"),
         });
     }
@@ -261,12 +264,12 @@ mod tests {
         let turn = Duration::from_millis(12);
         assert_eq!(
             where_it_went(turn, &replicas, "n1", "n1"),
-            "12.0 ms until its turn; own disk 3.4 ms; n2 900.0 ms; n3 had not answered; \
-             n4 failed after 50.0 ms: gone"
+            "12.0 ms queued; local disk 3.4 ms; n2 900.0 ms; no response from n3; n4 failed \
+             after 50.0 ms: gone"
         );
         assert_eq!(
             where_it_went(turn, &replicas[..2], "n2", "n9"),
-            "12.0 ms until its turn; coordinated by n2; n1 3.4 ms; n2 900.0 ms"
+            "12.0 ms queued; coordinated by n2; n1 3.4 ms; n2 900.0 ms"
         );
     }
 

@@ -1,33 +1,34 @@
-//! How long clients wait for an answer: what they say in the request, what its `grpc-timeout` says, or
-//! the shorter of both.
+//! Client deadlines. A request's timeout is the shorter of its own timeout field and its
+//! `grpc-timeout` header.
 
 use http::{Extensions, HeaderMap};
 use kvd_runtime::clock;
 use std::time::{Duration, Instant};
 
-/// An answer is to be there a twentieth of the time before the client gives up, and no more than this:
-/// it says more than that the time is over.
+/// The node responds 5% of the timeout before the client's deadline, but at most this much earlier,
+/// so that the client receives a detailed error instead of a plain timeout.
 const SOONER_MAX: Duration = Duration::from_millis(250);
 
-/// When a client wants the answer to its request. In the extensions of requests that say so.
+/// The time by which the node must respond. It is stored in the extensions of requests that have a
+/// `grpc-timeout` header.
 #[derive(Clone, Copy, Debug)]
 pub struct AnswerBy(Instant);
 
 impl AnswerBy {
-    /// As the headers of a request say that has just begun to arrive.
+    /// Computes the deadline from the headers of a request that has just started to arrive.
     pub fn of(headers: &HeaderMap) -> Option<Self> {
         let timeout = grpc_timeout(headers)?;
         Some(Self(clock::now() + timeout.saturating_sub(SOONER_MAX.min(timeout / 20))))
     }
 }
 
-/// The value of a request's `grpc-timeout` header, if it has a valid one.
+/// Returns the value of a request's `grpc-timeout` header, if it has a valid one.
 pub(super) fn grpc_timeout(headers: &HeaderMap) -> Option<Duration> {
     parse(headers.get("grpc-timeout")?.to_str().ok()?)
 }
 
-/// The time there is from now on for a request that came with this, milliseconds, `asked` being what is
-/// said in it; 0: as much as the node gives.
+/// Returns the remaining time for a request in milliseconds, given its extensions and the timeout
+/// in its body. Zero means the node's default.
 pub fn timeout_ms(from: &Extensions, asked: u32) -> u32 {
     let answer_by = from.get::<AnswerBy>();
     shorter(asked, answer_by.map(|answer_by| answer_by.0.saturating_duration_since(clock::now())))
@@ -41,7 +42,7 @@ fn shorter(asked: u32, left: Option<Duration>) -> u32 {
     }
 }
 
-/// A `grpc-timeout`: at most eight digits, and a unit.
+/// Parses a `grpc-timeout` value, which is at most eight digits followed by a unit.
 fn parse(text: &str) -> Option<Duration> {
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     if digits.len() > 8 || !digits.bytes().all(|digit| digit.is_ascii_digit()) {
@@ -81,7 +82,7 @@ mod tests {
         let ms = |ms| Some(Duration::from_millis(ms));
         assert_eq!([shorter(0, None), shorter(500, None), shorter(0, ms(300))], [0, 500, 300]);
         assert_eq!([shorter(500, ms(300)), shorter(200, ms(300))], [300, 200]);
-        assert_eq!(shorter(0, ms(0)), 1, "0 would be the node's own");
+        assert_eq!(shorter(0, ms(0)), 1, "an expired deadline must not become 0, which selects the default timeout");
         assert_eq!(shorter(0, Some(Duration::MAX)), u32::MAX);
     }
 

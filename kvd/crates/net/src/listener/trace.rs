@@ -1,5 +1,5 @@
-//! W3C trace context: to which trace of its client a request belongs. What is logged of the request names it, here
-//! and on the nodes that have a part in it.
+//! W3C trace context propagation. A request's log lines include its trace ID, both on this node and
+//! on the peers that take part in the request.
 
 use crate::spans::{self, Span};
 use futures_util::future::BoxFuture;
@@ -12,28 +12,30 @@ use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tracing::Instrument;
 
-/// The trace of a request. In the extensions of those that have one.
+/// The trace context of a request. It is stored in the extensions of requests that have one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Trace {
     id: u128,
-    /// What is done for the request belongs under this.
+    /// The ID of the span that is the parent of further work for this request.
     span: u64,
-    /// Under which that belongs, if it is this node's, for the collector.
+    /// The parent of `span`, set only if this node created `span` and will export it.
     under: Option<u64>,
     flags: u8,
 }
 
-/// Of the flags: the client has the request recorded.
+/// The trace flag with which the client asks for the request to be recorded.
 const SAMPLED: u8 = 1;
 
 tokio::task_local! {
-    /// That of the request which is worked on. Most have none, and then nothing is set.
+    /// The trace context of the current request. It is unset for untraced requests, which are the
+    /// majority.
     static CURRENT: Trace;
 }
 
 impl Trace {
-    /// As `traceparent` says: `00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01`. One that is malformed
-    /// counts as none, as the standard wants it.
+    /// Parses the `traceparent` header, such as
+    /// `00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01`. A malformed header is ignored, as
+    /// the standard requires.
     pub fn of(headers: &HeaderMap) -> Option<Self> {
         let text = headers.get("traceparent")?.to_str().ok()?;
         let mut parts = text.split('-');
@@ -43,36 +45,36 @@ impl Trace {
             u128::from_str_radix(part, 16).ok()
         };
         let (version, id, span, flags) = (next(2)?, next(32)?, next(16)?, next(2)?);
-        // Later versions may say more behind that.
+        // Later versions of the format may append more fields.
         let is_whole = version < 0xff && (version > 0 || parts.next().is_none());
         let trace = Self { id, span: span as u64, under: None, flags: flags as u8 };
         (is_whole && id != 0 && span != 0).then_some(trace)
     }
 
-    /// As another node says with a call.
+    /// Converts the trace context sent with a peer's call.
     pub fn of_peer(said: &v1::Trace) -> Self {
         let id = u128::from(said.id_high) << 64 | u128::from(said.id_low);
         Self { id, span: said.span, under: None, flags: said.flags as u8 }
     }
 
-    /// That of the request which is worked on, for a call to another node.
+    /// Returns the current request's trace context in the form sent with calls to peers.
     pub fn for_peer() -> Option<Box<v1::Trace>> {
         let Self { id, span, flags, .. } = Self::current()?;
         let (id_high, id_low) = ((id >> 64) as u64, id as u64);
         Some(Box::new(v1::Trace { id_high, id_low, span, flags: flags.into() }))
     }
 
-    /// That of the request which is worked on.
+    /// Returns the current request's trace context.
     fn current() -> Option<Self> {
         CURRENT.try_with(|trace| *trace).ok()
     }
 
-    /// Whether a collector is to be told of what is done now.
+    /// Returns whether the current request's span will be exported to a collector.
     pub fn is_told_of() -> bool {
         spans::is_on() && Self::current().is_some_and(|trace| trace.under.is_some())
     }
 
-    /// This node has done what it had to for the request that is worked on.
+    /// Ends this node's span for the current request, and exports it if the request is sampled.
     pub fn has_ended(
         name: &'static str,
         keyspace: impl FnOnce() -> String,
@@ -87,8 +89,8 @@ impl Trace {
         }
     }
 
-    /// Has done what this node has to for its request: each line that is logged meanwhile names it, and so does each
-    /// call to another node.
+    /// Runs `work` in this trace, so that its log lines and peer calls carry the trace ID. Starts a
+    /// new span if the request is sampled and export is enabled.
     pub fn begin<T>(
         self,
         work: Pin<Box<impl Future<Output = T> + ?Sized>>,
@@ -104,14 +106,15 @@ impl Trace {
         self,
         work: Pin<Box<impl Future<Output = T> + ?Sized>>,
     ) -> impl Future<Output = T> {
-        // Of no other: a task would be in its maker's too, and its lines would name the trace twice.
+        // The span has no parent. Otherwise a spawned task would also be inside its spawner's span,
+        // and its log lines would show the trace ID twice.
         let trace = format_args!("{:032x}", self.id);
         let span = tracing::error_span!(parent: None, "request", %trace);
         CURRENT.scope(self, work.instrument(span))
     }
 }
 
-/// Starts a task. What it does is for the same request as what is done here, if that has a trace.
+/// Spawns a task that inherits the current request's trace context, if there is one.
 pub fn spawn<T: Send + 'static>(
     on: &Handle,
     work: impl Future<Output = T> + Send + 'static,

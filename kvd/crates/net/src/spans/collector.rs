@@ -1,5 +1,5 @@
-//! The collector that is told of spans, by OTLP over gRPC. One thread sends them; what it cannot send in time is left
-//! out, and no request waits for it.
+//! Exports spans to an OpenTelemetry collector using OTLP over gRPC. One background thread sends
+//! them. Spans are dropped if it falls behind, so requests never wait for it.
 
 use super::{ENDPOINTS, Span, first_of};
 use kvd_runtime::clock;
@@ -17,28 +17,29 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// Spans that wait to be sent, at most. One more is left out.
+/// Maximum number of spans queued for export. Further spans are dropped.
 const SPANS_MAX: usize = 2048;
 
-/// So long a node that stops waits for the last of them to be sent.
+/// Maximum time to wait for queued spans to be sent at shutdown.
 const END_MAX: Duration = Duration::from_secs(1);
 
-/// What the collector is to be spoken to in.
+/// The environment variables that select the OTLP protocol, in order of precedence.
 const PROTOCOLS: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "OTEL_EXPORTER_OTLP_PROTOCOL"];
 
 static COLLECTOR: OnceLock<BatchSpanProcessor> = OnceLock::new();
 
-/// Whether a collector is told of spans.
+/// Returns whether span export is enabled.
 pub fn is_on() -> bool {
     COLLECTOR.get().is_some()
 }
 
-/// Tells the collector of spans from now on, if the environment names one. `address` is that of this node.
+/// Starts exporting spans if the environment specifies a collector. `address` is this node's
+/// address.
 pub fn start(address: &str) {
     let Some(collector) = first_of(ENDPOINTS) else { return };
     let protocol = first_of(PROTOCOLS).filter(|it| it != "grpc");
     let exporter = match protocol {
-        Some(protocol) => Err(format!("kvd speaks grpc with it, and not {protocol}")),
+        Some(protocol) => Err(format!("unsupported OTLP protocol {protocol}: kvd supports only grpc")),
         None => SpanExporter::builder().with_tonic().build().map_err(|error| error.to_string()),
     };
     match exporter {
@@ -47,14 +48,15 @@ pub fn start(address: &str) {
             let told = Told { exporter, is_failing: AtomicBool::new(false) };
             let mut processor = BatchSpanProcessor::new(told, config);
             processor.set_resource(&resource(address));
-            tracing::info!(collector, "spans go to the collector");
-            let _ = COLLECTOR.set(processor); // once, at the start
+            tracing::info!(collector, "exporting spans to the OTLP collector");
+            let _ = COLLECTOR.set(processor); // called only once, at startup
         }
-        Err(why) => tracing::warn!(collector, why, "spans go nowhere"),
+        Err(why) => tracing::warn!(collector, why, "failed to start the OTLP exporter; span export is disabled"),
     }
 }
 
-/// Who tells of them: `kvd`, unless the environment names the service.
+/// Builds the OpenTelemetry resource. The service name is `kvd` unless the environment overrides
+/// it.
 fn resource(address: &str) -> Resource {
     let name = Resource::builder().build().get(&Key::from_static_str("service.name"));
     let name = name.map(|name| name.to_string()).filter(|it| !it.starts_with("unknown_service"));
@@ -65,7 +67,7 @@ fn resource(address: &str) -> Resource {
         .build()
 }
 
-/// Tells of a span that ends now, unless too many wait.
+/// Queues a span that ends now for export, or drops it if the queue is full.
 pub fn tell(span: Span) {
     let Some(collector) = COLLECTOR.get() else { return };
     let Span { trace, id, under, flags, name, keyspace, took, failed } = span;
@@ -95,14 +97,14 @@ pub fn tell(span: Span) {
     });
 }
 
-/// Sends what waits, as far as that is quick.
+/// Sends the queued spans, waiting at most `SHUTDOWN_TIMEOUT`.
 pub fn finish() {
     if let Some(collector) = COLLECTOR.get() {
-        let _ = collector.shutdown_with_timeout(END_MAX); // the log has said that it fails
+        let _ = collector.shutdown_with_timeout(END_MAX); // export failures have already been logged
     }
 }
 
-/// Says in the log when spans begin to be lost, and when they are taken again.
+/// An exporter wrapper that logs when exports start to fail and when they recover.
 #[derive(Debug)]
 struct Told {
     exporter: SpanExporter,
@@ -114,8 +116,8 @@ impl opentelemetry_sdk::trace::SpanExporter for Told {
         let outcome = self.exporter.export(batch).await;
         let was_failing = self.is_failing.swap(outcome.is_err(), Ordering::Relaxed);
         match &outcome {
-            Err(why) if !was_failing => tracing::warn!(%why, "the collector takes no spans"),
-            Ok(()) if was_failing => tracing::info!("the collector takes spans again"),
+            Err(why) if !was_failing => tracing::warn!(%why, "failed to export spans to the OTLP collector"),
+            Ok(()) if was_failing => tracing::info!("span export to the OTLP collector has recovered"),
             _ => {}
         }
         outcome

@@ -7,31 +7,31 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Keyspaces that are counted by name. All others are counted together, so that nobody's monitoring is
-/// flooded by who makes a thousand.
+/// Maximum number of keyspaces that are counted by name. The rest share one entry, which bounds
+/// metric cardinality in clusters with many keyspaces.
 pub const NAMED_MAX: usize = 100;
 
-/// Codes there is room for; one above would not be counted by itself.
+/// The number of error code counters. Higher codes share the last counter.
 const CODES: usize = 64;
 
-/// What was asked for.
+/// The kind of a client request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
-    /// A key's values.
+    /// A read of a key's values.
     Get,
-    /// To store one.
+    /// A write of a value.
     Put,
-    /// To leave a tombstone.
+    /// A delete, which writes a tombstone.
     Delete,
-    /// A page.
+    /// A read of one page of a scan.
     Scan,
 }
 
 impl Kind {
-    /// All there are.
+    /// All request kinds.
     pub const ALL: [Self; 4] = [Self::Get, Self::Put, Self::Delete, Self::Scan];
 
-    /// As it is called.
+    /// Returns the name used in metric labels.
     pub fn name(self) -> &'static str {
         match self {
             Self::Get => "get",
@@ -42,11 +42,11 @@ impl Kind {
     }
 }
 
-/// Requests of one kind in one keyspace.
+/// Statistics for one kind of request in one keyspace.
 #[derive(Debug)]
 pub struct Tally {
     codes: [Counted; CODES],
-    /// How long those took that succeeded.
+    /// The latency histogram of successful requests.
     pub took: Latencies,
 }
 
@@ -57,7 +57,7 @@ impl Default for Tally {
 }
 
 impl Tally {
-    /// How often it ended so, where it did; none: it succeeded.
+    /// Returns the count of each outcome that has occurred. `None` stands for success.
     pub fn outcomes(&self) -> impl Iterator<Item = (Option<ErrorCode>, u64)> {
         let counts = self.codes.iter().enumerate().map(|(code, count)| (code, count.get()));
         let code = |code| ErrorCode::try_from(code as i32).ok().filter(|_| code > 0);
@@ -67,12 +67,12 @@ impl Tally {
 
 type OfKeyspace = Arc<[Tally; 4]>;
 
-/// All since the node started.
+/// Request statistics by keyspace since the node started.
 #[derive(Debug, Default)]
 pub struct Requests(ArcSwap<BTreeMap<String, OfKeyspace>>);
 
 impl Requests {
-    /// Counts one; `error`: why it failed.
+    /// Records one request. `error` is its error code if it failed.
     pub fn add(&self, keyspace: &str, kind: Kind, error: Option<ErrorCode>, took: Duration) {
         let keyspace = if keyspace.is_empty() { "default" } else { keyspace };
         let count = |tallies: &OfKeyspace| {
@@ -86,7 +86,8 @@ impl Requests {
         if let Some(tallies) = self.0.load().get(keyspace) {
             return count(tallies);
         }
-        // Names that clients make up are none.
+        // Only a successful request creates a named entry, so that nonexistent keyspace names never
+        // become labels.
         let is_named = error.is_none() && self.0.load().len() < NAMED_MAX;
         let name = if is_named { keyspace } else { "" };
         self.0.rcu(|all| match all.contains_key(name) {
@@ -100,7 +101,8 @@ impl Requests {
         self.0.load().get(name).into_iter().for_each(count);
     }
 
-    /// By keyspace; those of no name of their own have an empty one.
+    /// Returns the statistics by keyspace. Keyspaces without an entry of their own are under the
+    /// empty name.
     pub fn all(&self) -> Arc<BTreeMap<String, OfKeyspace>> {
         self.0.load_full()
     }
