@@ -30,35 +30,35 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Before another try, at most, after one that somebody else got in the way of.
+/// Maximum backoff before retrying a round that another proposer preempted.
 const PAUSE_MAX: Duration = Duration::from_millis(200);
 
-/// A longer value is not kept for the next request of its key.
+/// Maximum size of a decided value that is cached for the key's next request.
 const KEPT_BYTES_MAX: usize = 4 * 1024;
 
-/// What was decided.
+/// The result of a successful Paxos round.
 pub struct Decided {
     pub register: Register,
     pub done: Done,
-    /// Replicas known to hold it.
+    /// The replicas that are known to store the decided state.
     pub holders: Vec<Uid>,
-    /// Replicas that may lack it: nobody has asked them to take it.
+    /// The replicas that may lack the decided state because they were not asked to accept it.
     behind: Vec<Uid>,
 }
 
-/// Who has to agree.
+/// The number of replicas that must take part in a round.
 #[derive(Clone, Copy)]
 pub enum Wanted {
-    /// A majority.
+    /// A majority of the key's replicas.
     Majority,
-    /// This many replicas, which is more than a majority.
+    /// At least this many replicas, which is more than a majority.
     AtLeast(u8),
-    /// All that answer: what one of them lacks is to be there.
+    /// All replicas that respond, so that the round also repairs any that are behind.
     All,
 }
 
 impl Wanted {
-    /// The quorum size, if the request raises it.
+    /// Returns the quorum size, if the request raises it above a majority.
     pub fn quorum(self) -> Option<u8> {
         match self {
             Self::AtLeast(replicas) => Some(replicas),
@@ -67,7 +67,8 @@ impl Wanted {
     }
 }
 
-/// Decides about a key, in as many rounds as it takes.
+/// Applies `change` to a key by consensus, running Paxos rounds until one succeeds or the deadline
+/// expires.
 pub async fn decide(
     node: &Arc<Node>,
     turn: &mut Turn<'_>,
@@ -122,7 +123,7 @@ pub async fn decide(
         }
         above = attempt.round.above().max(ballot);
         if is_after_another && attempt.stale.is_none() && clock::now() < until {
-            continue; // it has not been asked yet what there is
+            continue; // the fast path failed; retry immediately with a prepare phase
         }
         let is_late = clock::now() + pause >= until;
         match attempt.stale {
@@ -141,10 +142,10 @@ pub async fn decide(
 /// Waits for the key's lock, which serializes this node's proposals for the key.
 pub async fn turn<'a>(node: &'a Node, key: &Key, until: Instant) -> Result<Turn<'a>, Failure> {
     let turn = tokio::time::timeout_at(until.into(), node.turns.of(key.token())).await;
-    turn.map_err(|_| errors::overloaded("too many requests of this key wait for their turn"))
+    turn.map_err(|_| errors::overloaded("too many requests are queued for this key"))
 }
 
-/// Sees to it that a key is decided, and says what it holds, for a peer that found its replicas differ.
+/// Determines a key's decided state and returns it to a peer that found the replicas divergent.
 pub async fn settle(
     node: &Arc<Node>,
     ask: DecideCall,
@@ -160,10 +161,10 @@ pub async fn settle(
     Ok(answer::Body::Decide(DecideAnswer { object, ..DecideAnswer::default() }))
 }
 
-/// Brings all replicas that answer to the same.
+/// Brings all responsive replicas of a key to the same decided state.
 ///
 /// # Errors
-/// Why they could not be.
+/// Returns an error if the key's lock or a quorum is not obtained in time.
 pub async fn level(node: &Arc<Node>, key: &Key, until: Instant) -> Result<(), Failure> {
     let started = clock::now();
     let mut turn = turn(node, key, until).await?;
@@ -173,7 +174,8 @@ pub async fn level(node: &Arc<Node>, key: &Key, until: Instant) -> Result<(), Fa
 /// Deletes an expired value, if it still has the lease that the version `origin` started.
 ///
 /// # Errors
-/// Why nobody knows whether it is gone.
+/// Returns an error if the round did not complete, in which case the value may or may not have been
+/// deleted.
 pub async fn end(node: &Arc<Node>, key: &Key, origin: Dot, until: Instant) -> Result<(), Failure> {
     let started = clock::now();
     let request = RequestId(clock::random_u128());
@@ -186,7 +188,7 @@ pub async fn end(node: &Arc<Node>, key: &Key, origin: Dot, until: Instant) -> Re
     decide(node, &mut turn, key, change, Wanted::Majority, (started, until)).await.map(drop)
 }
 
-/// One round.
+/// The state of one Paxos round.
 struct Attempt<'a> {
     node: &'a Arc<Node>,
     key: &'a Key,
@@ -194,14 +196,14 @@ struct Attempt<'a> {
     known: &'a Known,
     parties: &'a Parties,
     ballot: Ballot,
-    /// What is to be promised with what is taken.
+    /// The ballot that replicas promise for the next round when they accept this one.
     next: Ballot,
     /// See [`Proposer::collected`].
     collected: u64,
     round: Round,
     promises: Promises,
     failed: BTreeMap<Uid, String>,
-    /// Who knows more of the layout.
+    /// A replica that knows a newer layout.
     stale: Option<Uid>,
     until: Instant,
 }
@@ -252,7 +254,8 @@ impl Attempt<'_> {
         }
         let promisers = self.round.propose();
         let behind = self.homes_without(&promisers);
-        // Above the new version too, so that revisions increase whichever release writes next.
+        // The next ballot must also exceed the new version, so that revisions increase whichever
+        // release writes next.
         let newest = Ballot { time: register.newest_time(), ..self.ballot };
         self.next = Ballot::above(newest, proposer.now_ms, clock::random_u64());
         let take = Ask::Take { ballot: self.ballot, register: register.clone(), next: self.next };
@@ -267,8 +270,8 @@ impl Attempt<'_> {
         self.parties.homes.iter().copied().filter(|uid| !these.contains(uid)).collect()
     }
 
-    /// Tells what was decided to the replicas that had no part in it, behind the answer: so a get finds all with
-    /// the same. Who is not there is told by repair.
+    /// Sends the decision in the background to the replicas that did not take part, so that later
+    /// gets find all replicas in agreement. Unreachable replicas are left to anti-entropy.
     fn tell(&self, decided: &Decided) {
         let is_up = |uid: &Uid| {
             *uid == self.node.uid || self.cluster.peers.get(uid).is_some_and(|it| it.is_usable())
@@ -283,7 +286,7 @@ impl Attempt<'_> {
         self.node.spawn_here(async move {
             let encoded: Bytes = object.encode().into();
             for on in behind {
-                // One that fails is told by repair as well.
+                // Anti-entropy also repairs a replica for which this fails.
                 let _ = match on == node.uid {
                     true => merge_here(&node, &key, object.clone()).await.is_ok(),
                     false => {
@@ -295,7 +298,8 @@ impl Attempt<'_> {
         });
     }
 
-    /// How many are asked for a promise at first: each has to write it down. While copies move, all are.
+    /// Returns how many replicas receive the prepare initially. This is only a quorum, because each
+    /// promise costs a disk write, except during a layout transition, when it is all of them.
     fn asked_first(&self, whom: &[Uid]) -> usize {
         match &self.parties.write[..] {
             [set] => usize::from(set.needed).min(whom.len()),
@@ -303,7 +307,8 @@ impl Attempt<'_> {
         }
     }
 
-    /// Asks these replicas until enough have done so, or `all` have answered; says whether enough have.
+    /// Sends a prepare or accept to `targets` and waits for a quorum, or for every response if
+    /// `all` is set. Returns whether the quorum was reached.
     async fn ask_all(&mut self, mut whom: Vec<Uid>, what: Ask, all: bool) -> bool {
         let (is_take, promises) = match &what {
             Ask::Take { .. } => (true, self.promises.clone()),
@@ -314,14 +319,15 @@ impl Attempt<'_> {
         let asking = |on: Uid| {
             let (of, cluster, known) = (Arc::clone(node), Arc::clone(cluster), known.clone());
             let (key, what, promises) = (key.clone(), what.clone(), promises.clone());
-            // To its end, whoever waits for it: a replica that is slow is to have it too.
+            // Run the call to completion even if the proposer stops waiting, so that a slow replica
+            // still receives it.
             let asked = async move {
                 let known = (&*cluster, &known);
                 ask(&of, known, on, &key, (what, &promises), until).await
             };
             let asked = node.run(kvd_runtime::panics::contain(Box::pin(asked)));
             async move {
-                let lost = || Err(CallError::Lost("stopped".into()));
+                let lost = || Err(CallError::Lost("did not complete the call: the task was aborted".into()));
                 (on, asked.await.ok().and_then(Result::ok).unwrap_or_else(lost))
             }
         };
@@ -351,7 +357,7 @@ impl Attempt<'_> {
         stand == Stand::Met
     }
 
-    /// What the next request of the key can go on from.
+    /// Returns the state that lets the key's next request skip the prepare phase.
     fn last(&self, decided: &Decided) -> Option<Last> {
         let takers = self.round.takers();
         let is_short = decided.register.object().encoded_len() <= KEPT_BYTES_MAX;
@@ -384,7 +390,7 @@ impl Attempt<'_> {
         }
     }
 
-    /// Whether too few replicas are there, whoever goes on with it.
+    /// Returns whether so many replicas have failed that another round cannot reach a quorum.
     fn is_hopeless(&self) -> bool {
         let there = |uid: &&Uid| !self.failed.contains_key(uid);
         let few = |set: &kvd_core::placement::preference::WriteSet| {

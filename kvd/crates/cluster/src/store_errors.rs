@@ -3,12 +3,12 @@
 use kvd_net::errors::{self, Failure};
 use kvd_storage::StoreError;
 
-/// The client-facing error for a failure of this node's store.
+/// Converts an error from this node's store into a client-facing error.
 pub fn store_failure(error: &StoreError) -> Failure {
     match error {
-        StoreError::Overloaded => errors::overloaded("too many writes wait for the disk"),
+        StoreError::Overloaded => errors::overloaded("too many writes are queued for the disk"),
         StoreError::HintsFull => {
-            errors::overloaded("the hints for that node take all the room they may")
+            errors::overloaded("hint storage for the target node is full (see --hint-mib)")
         }
         StoreError::Refused(refused) => errors::write_refused(refused),
         StoreError::BadRecord => errors::checksum_failed(),

@@ -11,7 +11,7 @@ use kvd_runtime::clock;
 use proto::v1::{CoordinateManyCall, ErrorCode, WriteReply, answer, call, put_outcome};
 use std::time::{Duration, Instant};
 
-/// The attempts to forward one write.
+/// Tracks the attempts to forward one write.
 pub(crate) struct Forwarder {
     attempts: Attempts,
     /// One message for each abandoned attempt.
@@ -84,7 +84,7 @@ impl Forwarder {
         puts.iter().map(receive).collect()
     }
 
-    /// Whether an abandoned attempt may still be applied.
+    /// Returns whether an abandoned attempt may still be applied.
     pub(crate) fn is_in_doubt(&self) -> bool {
         self.attempts.is_in_doubt()
     }
@@ -94,7 +94,7 @@ impl Forwarder {
         if self.is_in_doubt() { errors::in_doubt(failure) } else { failure }
     }
 
-    /// The error for a write that no replica accepted.
+    /// Returns the error for a write that no replica accepted.
     pub(crate) fn exhausted(&self, verb: &str, key: &[u8]) -> Failure {
         errors::forward_failed(verb, key, &self.errors, self.is_in_doubt())
     }
@@ -135,9 +135,10 @@ async fn call(
     peer.call(body, bytes, clock::now() + timeout).await
 }
 
-/// The replica received the write, so it may have applied it.
+/// Returns the error for a response of the wrong type. The replica received the write, so it may
+/// have applied it.
 fn unexpected_response() -> CallError {
-    CallError::Lost("sent an unexpected response".into())
+    CallError::Lost("sent an unexpected response type".into())
 }
 
 fn cause(error: &CallError) -> Cause {

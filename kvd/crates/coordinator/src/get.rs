@@ -1,4 +1,5 @@
-//! One client get: drives `kvd_core::quorum::read` over the store and the peers. Any node coordinates it.
+//! Coordinates a client get by driving `kvd_core::quorum::read` over the local store and the peers.
+//! Any node can coordinate a get.
 
 use super::response::{self, Purpose};
 use super::{mark_silent, register, value};
@@ -33,10 +34,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Before a get begins anew though nothing new was learned.
+/// Delay before a get is retried when the layout has not changed.
 const LAYOUT_PAUSE: Duration = Duration::from_millis(10);
 
-/// Every live value of a key, asked for at `started`.
+/// Returns all live values of a key. `started` is the time at which the request arrived.
 pub async fn get(
     node: &Arc<Node>,
     request: GetRequest,
@@ -45,7 +46,7 @@ pub async fn get(
     get_for(Purpose::Show, node, request, started).await
 }
 
-/// A get whose context suits `purpose`.
+/// Performs a get and returns a context that is suitable for `purpose`.
 pub(super) async fn get_for(
     purpose: Purpose,
     node: &Arc<Node>,
@@ -96,8 +97,9 @@ async fn try_to_get(
     reply
 }
 
-/// The context of what a get shows, for a write that replaces it. A sloppy write replaces what can be
-/// reached; `None`: nobody has anything, and too few answered to say that there is nothing.
+/// Reads the context for a write that replaces a key's current values. A sloppy write replaces
+/// whatever is reachable. Returns `None` if no value was found but too few replicas responded to
+/// prove that the key is absent.
 pub(super) async fn context_shown(
     node: &Arc<Node>,
     request: &GetRequest,
@@ -113,8 +115,9 @@ pub(super) async fn context_shown(
     Ok((is_met || !context.is_empty()).then_some(context))
 }
 
-/// Reads a key for its coordinator. Unless the read `is_required`, it returns whatever responded. With
-/// `durable_on`, it is a strict read that repairs that many replicas first.
+/// Reads a key for the coordinator of a write. Unless `is_required` is set, it returns the merge of
+/// whichever replicas responded. With `durable_on`, it is a strict read that first repairs that
+/// many replicas.
 pub(super) async fn before_write(
     node: &Arc<Node>,
     request: &GetRequest,
@@ -131,7 +134,7 @@ pub(super) async fn before_write(
     Ok(read)
 }
 
-/// What a get shows, as it is stored, and its context.
+/// Returns a key's live records in their stored form, and a context that covers all its versions.
 pub(super) async fn shown(
     node: &Arc<Node>,
     request: &GetRequest,
@@ -147,7 +150,7 @@ pub(super) async fn shown(
     Ok(shown)
 }
 
-/// All that a get finds, as it is stored.
+/// Returns the merged object of a key in its stored form, including tombstones.
 pub(super) async fn joined(
     node: &Arc<Node>,
     request: &GetRequest,
@@ -171,7 +174,7 @@ pub(super) async fn joined(
     Ok(joined)
 }
 
-/// Reads the replicas of a key; says whether R of them answered.
+/// Reads the replicas of a key. Returns the read's state, and whether it reached R.
 async fn look(
     node: &Arc<Node>,
     request: &GetRequest,
@@ -191,26 +194,26 @@ async fn look_with(
         let mut get = Box::new(Get::new(node, request, durable_on, (started, until))?);
         match get.run().await {
             End::Met => return Ok((get, true)),
-            // Who has just been made a member is linked to in a moment.
+            // A newly added member will be connected shortly.
             End::Unmet if get.may_wait() => tokio::time::sleep(LAYOUT_PAUSE).await,
             End::Unmet => return Ok((get, false)),
             End::Stale(_) if clock::now() >= until => return Ok((get, false)),
-            // The replicas are others by now: the get begins anew, with what is known then.
+            // The replica set has changed, so fetch the newer layout and restart the get.
             End::Stale(with) => {
                 Box::pin(catch_up(node, &get.cluster, Some(with))).await;
                 if node.cluster()?.digest == get.cluster.digest {
-                    tokio::time::sleep(LAYOUT_PAUSE).await; // another is just exchanging with it
+                    tokio::time::sleep(LAYOUT_PAUSE).await; // another request is exchanging layouts with that replica
                 }
             }
         }
     }
 }
 
-/// How a try ends.
+/// The outcome of one attempt of a get.
 enum End {
     Met,
     Unmet,
-    /// The layout has changed, as this replica says.
+    /// The given replica reported a layout change.
     Stale(Uid),
 }
 
@@ -226,29 +229,29 @@ struct Get {
     key: Key,
     /// The layout whose replicas are read.
     under: LayoutId,
-    /// What it knows of the layouts.
+    /// The layouts that this attempt is based on.
     known: Known,
     homes: Vec<Uid>,
     quorum: Quorum,
     /// The write quorum of the replicas that are read.
     w: u8,
-    /// Replicas that must hold the join before a strict keyspace answers.
+    /// The number of replicas that must store the merged object before a strict get returns.
     repair_first: Option<u8>,
     read: Read,
-    /// What it sets out with, until it does.
+    /// The initial steps, which are consumed when the attempt starts.
     first: Vec<ReadStep>,
-    /// A replica that knows more of the layout.
+    /// A replica that knows a newer layout.
     stale: Option<Uid>,
     under_way: FuturesUnordered<BoxFuture<'static, Heard>>,
     sources: Sources,
-    /// How long each took, and why it failed.
+    /// The latency of each replica's response, and its error if it failed.
     heard: SmallMap<Uid, (Duration, Option<String>)>,
     started: Instant,
     deadline: Instant,
 }
 
 impl Get {
-    /// A get by the layouts as they are known.
+    /// Prepares a get under the current layouts.
     fn new(
         node: &Arc<Node>,
         request: &GetRequest,
@@ -298,7 +301,7 @@ impl Get {
         })
     }
 
-    /// Runs until there is an answer, or none can come.
+    /// Runs the attempt until it reaches its quorum or can no longer do so.
     async fn run(&mut self) -> End {
         let steps = std::mem::take(&mut self.first);
         let mut end = self.take(steps);
@@ -336,21 +339,23 @@ impl Get {
         }
     }
 
-    /// Whether it may wait for nodes that have just been made members, as long as there is time to
-    /// tell the client that they did not come.
+    /// Returns whether to wait for a newly added member that is still connecting, which requires
+    /// enough remaining time to report a failure.
     fn may_wait(&self) -> bool {
         let left = self.deadline.saturating_duration_since(clock::now());
         left > self.started.elapsed() && self.cluster.peers.values().any(|peer| peer.is_new())
     }
 
-    /// Whether what a strict get returns is on all sets of replicas that this node knows of by now.
+    /// Returns whether the result of a strict get is stored on every replica set that this node now
+    /// knows of.
     fn covers_all(&self) -> bool {
         let now = self.node.cluster();
         self.repair_first.is_none()
             || now.is_ok_and(|now| now.covers(&self.key, &self.known) == Coverage::Known)
     }
 
-    /// Late replies still tell who is behind, and repairs under way are seen through.
+    /// Continues in the background after the response, to repair replicas whose late responses show
+    /// that they are stale and to finish in-flight repairs.
     fn finish_behind_the_answer(mut self: Box<Self>) {
         if self.read.is_over() {
             return;
@@ -370,7 +375,7 @@ impl Get {
         });
     }
 
-    /// Takes in what was heard, and what waited for it.
+    /// Processes a response, and any metadata-only responses that were waiting for its values.
     fn feed(&mut self, heard: Heard) -> Vec<ReadStep> {
         let mut steps = self.hear(heard);
         for (Outlined { from, votes, took_us, .. }, object) in
@@ -421,7 +426,7 @@ impl Get {
         }
     }
 
-    /// Sets the steps going; returns the end, if it is among them.
+    /// Executes the steps, and returns the one that ends the attempt, if any.
     fn take(&mut self, steps: Vec<ReadStep>) -> Option<ReadStep> {
         let mut encoded = None;
         let mut end = None;
@@ -474,7 +479,8 @@ impl Get {
     fn repair(&self, on: Uid, encoded: Bytes) -> BoxFuture<'static, Heard> {
         let (node, cluster) = (Arc::clone(&self.node), Arc::clone(&self.cluster));
         let (key, object, deadline) = (self.key.clone(), self.read.joined().clone(), self.deadline);
-        // Behind the answer it promises nothing, and may go to whom the layout has no more.
+        // A background repair guarantees nothing, so it may go to a node that is no longer a
+        // replica.
         let known = self.repair_first.map(|_| self.known.clone());
         let has_values = |copy: &&Object| copy.siblings().keys().eq(object.siblings().keys());
         let copy = self.read.copies().get(&on).filter(has_values);
@@ -517,7 +523,7 @@ impl Get {
         }
     }
 
-    /// What each replica said.
+    /// Returns the result from each replica.
     fn answers(&self) -> Vec<ReplicaAnswer> {
         use replica_answer::Verdict;
         let joined = self.read.joined();
@@ -575,11 +581,11 @@ impl Get {
     }
 }
 
-/// Why a replica that answered does not count.
+/// Describes why a replica's response does not count toward the quorum.
 fn in_words(why: NoVote) -> &'static str {
     match why {
-        NoVote::Lost => "has a damaged copy, and no other node has anything of the key",
-        NoVote::Damaged => "has a copy that was damaged, and too few others answer to heal it",
-        NoVote::LostData => "has no vote: it lost data, and is not level with its replicas yet",
+        NoVote::Lost => "has a corrupt copy, and no other node has the key",
+        NoVote::Damaged => "has a corrupt copy, and too few other replicas responded to repair it",
+        NoVote::LostData => "is excluded from read quorums: it lost data and is not yet in sync",
     }
 }

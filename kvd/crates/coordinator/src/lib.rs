@@ -19,20 +19,20 @@ use kvd_runtime::clock;
 use proto::v1::{self, ReplicaAnswer, replica_answer};
 use std::time::Instant;
 
-/// Once the deadline has passed, says of replicas that were asked and said nothing that they did.
+/// Sets a timeout error on each replica that has not responded, if the deadline has passed.
 fn mark_silent(replicas: &mut [ReplicaAnswer], started: Instant, deadline: Instant) {
     if clock::now() < deadline {
-        return; // the others' failures ended it before these had their time
+        return; // other replicas' failures ended the request before the deadline
     }
     let waited = started.elapsed().as_millis();
     for replica in replicas {
         if replica.verdict() == replica_answer::Verdict::Pending {
-            replica.error = format!("gave no answer in {waited} ms");
+            replica.error = format!("did not respond within {waited} ms");
         }
     }
 }
 
-/// A dot on the wire.
+/// Converts a dot to its wire form.
 pub fn wire_dot(dot: Dot) -> v1::Dot {
     v1::Dot { actor: dot.actor.0, counter: dot.counter.0 }
 }

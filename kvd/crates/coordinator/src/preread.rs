@@ -13,7 +13,7 @@ use proto::v1::GetRequest;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long a put or delete waits for a read that it can do without.
+/// Time that a put or delete waits for an optional read.
 const OPTIONAL_READ_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl ValidatedWrite {
@@ -57,14 +57,15 @@ impl ValidatedWrite {
         self.read(node, (Some(r), None), false).await
     }
 
-    /// With `durable_on`, only replicas count, and that many must hold the result before it is returned.
+    /// Reads the key and stores the result in the write's intent. With `durable_on`, only replicas
+    /// count, and that many must hold the result before it is returned.
     async fn read(
         &mut self,
         node: &Arc<Node>,
         (r, durable_on): (Option<u8>, Option<u8>),
         is_required: bool,
     ) -> Result<(), Failure> {
-        // The other half is for the write.
+        // Leave the other half of the time for the write.
         let mut timeout = self.deadline.saturating_duration_since(clock::now()) / 2;
         if self.intent.action == Action::Write {
             timeout = timeout.min(OPTIONAL_READ_TIMEOUT);

@@ -89,8 +89,9 @@ pub async fn touch(
     record_result(node, result, started)
 }
 
-/// A touch in a cluster with members that do not understand object metadata: a put of the same value. In a
-/// last-write-wins keyspace its rank is just above that of the value, so that a concurrent put wins.
+/// Performs a touch as a put of the same value, for clusters with members that do not support
+/// object metadata. In a last-write-wins keyspace its rank is just above that of the value, so that
+/// a concurrent put wins.
 async fn touch_by_rewriting(
     node: &Arc<Node>,
     request: TouchRequest,
@@ -280,7 +281,7 @@ async fn coordinate_here(
             node.store.coordinate(key, intent, state.stands_in_for(), clock::now_ms(), fresh_actor);
         match tokio::time::timeout_at(write.deadline.into(), &mut prepared).await {
             Ok(Ok(Ok(prepared))) => break (prepared, synced),
-            // Only an intent without a read is refused like this, so it happens once.
+            // Only an intent without a read is rejected this way, so the loop repeats at most once.
             Ok(Ok(Err(StoreError::Refused(WriteRefused::NeedsRead)))) => {
                 Box::pin(write.read_reachable(node, &parties)).await?;
             }

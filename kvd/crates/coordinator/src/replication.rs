@@ -39,7 +39,7 @@ const LAYOUT_RETRY_DELAY: Duration = Duration::from_millis(10);
 /// The maximum number of hints that a group stores concurrently.
 const CONCURRENT_HINTS_MAX: usize = 64;
 
-/// Completes when the write is on the coordinator's own disk.
+/// A future that completes when the write is on the coordinator's own disk.
 pub(crate) type LocalSync = Shared<BoxFuture<'static, Result<(), CallError>>>;
 
 /// One call to a replica with the objects of several groups. It returns, for each object, the rank of a
@@ -108,7 +108,7 @@ pub(crate) fn replicate(
         let result = match this.reach_quorum(local).await {
             Ok(()) => Ok(this.reply(&prepared)),
             Err(failure) if failure.outcome() == Outcome::Unknown => Err(failure),
-            // The write is stored on this node, whatever ended it.
+            // The write is already stored on this node, whatever caused the failure.
             Err(failure) => Err(errors::in_doubt(failure)),
         };
         this.finish_in_background();
@@ -165,7 +165,8 @@ pub(crate) async fn replicate_batch(
     for ((mut group, end), members) in groups.into_iter().zip(ends).zip(by_quorum.values()) {
         if is_current && matches!(end, End::Met) {
             members.iter().for_each(|index| is_acknowledged[*index] = true);
-            // Before the response, so that a bulk load cannot queue hints faster than they are stored.
+            // Store hints before responding, so that a bulk load cannot queue them faster than they
+            // are stored.
             for replica in group.deferred_hints.take().unwrap_or_default() {
                 store_hints(node, replica, &group.batch).await;
             }
@@ -198,7 +199,7 @@ pub(crate) fn abandon(
     let (mut failures, mut writes) = (Vec::new(), Vec::new());
     for plan in plans {
         let mut late = Replication::new(node, plan);
-        let response = (late.write.started.elapsed(), Some("its disk is slow".into()));
+        let response = (late.write.started.elapsed(), Some("has a slow disk".into()));
         late.responses.insert(node.uid, response);
         failures.push(late.quorum_unmet());
         writes.push(late);
@@ -248,7 +249,8 @@ struct Replication {
     outline: Option<Bytes>,
     /// The keys and encoded objects of a group. Empty for a single write.
     batch: Vec<(Key, Bytes)>,
-    /// The replicas that need hints, while a group may still be split. Its puts then store their own.
+    /// The replicas that need hints, collected while a group may still be split. After a split,
+    /// each put stores its own hints.
     deferred_hints: Option<Vec<Uid>>,
     in_flight: FuturesUnordered<BoxFuture<'static, Ack>>,
     sent: BTreeSet<Uid>,
@@ -261,7 +263,7 @@ struct Replication {
 }
 
 impl Replication {
-    /// The value is boxed because it is large and moves between futures.
+    /// Creates the replication state. It is boxed because it is large and moves between futures.
     fn new(node: &Arc<Node>, Plan { write, parties, state, steps }: Plan) -> Box<Self> {
         Box::new(Self {
             node: Arc::clone(node),
@@ -282,7 +284,8 @@ impl Replication {
         })
     }
 
-    /// Makes as many attempts as a single write needs.
+    /// Replicates a single write until it reaches its quorum, restarting after layout changes and
+    /// recoveries.
     async fn reach_quorum(&mut self, local: LocalSync) -> Result<(), Failure> {
         self.await_local(local.clone());
         loop {
@@ -303,7 +306,7 @@ impl Replication {
         }
     }
 
-    /// Makes the only attempt of a group, whose objects are sent by `calls`.
+    /// Runs the only attempt of a group, whose objects are sent by `calls`.
     fn run_group(
         &mut self,
         calls: &BTreeMap<Uid, BatchCall>,
@@ -400,8 +403,8 @@ impl Replication {
         None
     }
 
-    /// Whether this node has learned of no new replicas since the attempt started. Otherwise the write may
-    /// be stored only on nodes that reads no longer query.
+    /// Returns whether this node has learned of no new replicas since the attempt started.
+    /// Otherwise the write may be stored only on nodes that reads no longer query.
     fn covers_current_layout(&self) -> bool {
         let now = self.node.cluster();
         now.is_ok_and(|now| now.covers(&self.write.key, &self.known) == Coverage::Known)
@@ -551,7 +554,8 @@ impl Replication {
     }
 }
 
-/// A reply without quorum details. `newer_rank` is the highest rank of a newer remote write, or 0.
+/// Builds a reply without quorum details. `newer_rank` is the highest rank of a newer remote write,
+/// or 0.
 fn brief_reply(write: &ValidatedWrite, prepared: &Prepared, newer_rank: u64) -> WriteReply {
     let outranked_by = prepared.outranked_by.map_or(0, |rank| rank.0).max(newer_rank);
     WriteReply {

@@ -10,17 +10,17 @@ use kvd_core::version::object::{Object, Scope, Visible};
 use kvd_storage::record::value_checksum;
 use proto::v1::Sibling;
 
-/// Why a key is read.
+/// The reason for reading a key, which determines the scope of the returned context.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Purpose {
-    /// To show it to a client.
+    /// The values are returned to a client.
     Show,
-    /// To get the context for a write that replaces everything.
+    /// The context is needed for a write that replaces all values.
     Replace,
 }
 
 impl Purpose {
-    /// What the context of such a read covers.
+    /// Returns the versions that the context of such a read covers.
     pub(super) fn scope(self, now_ms: u64) -> Scope {
         match self {
             Self::Show => Scope::VisibleAt(now_ms),
@@ -29,12 +29,13 @@ impl Purpose {
     }
 }
 
-/// The values that a client sees at `now_ms`.
+/// Returns the values that a client sees at `now_ms`.
 pub(super) fn visible(key: &Key, object: &Object, now_ms: u64) -> Vec<Visible> {
     object.visible(now_ms, |sum| value_checksum(key.bytes(), Some(sum)))
 }
 
-/// One value of a response. `value` is its decompressed bytes, or empty if those were not requested.
+/// Builds one sibling of a response. `value` is its decompressed bytes, or empty if those were not
+/// requested.
 pub(super) fn sibling(
     (node, sealer): (&Node, &Sealer),
     key: &Key,

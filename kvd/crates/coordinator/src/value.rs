@@ -1,6 +1,6 @@
-//! Values on their way in and out: compressed once, by the coordinator of their put, and restored
-//! and proven where a client is shown them. In between, on every link and disk, they stay as they
-//! are: repair, scrubs and scans between nodes look at stored bytes alone.
+//! Compression and verification of values. A value is compressed once, by the coordinator of its
+//! put, and is decompressed and verified only when it is returned to a client. Replication, repair,
+//! scrubbing and scans between nodes handle only the stored bytes.
 
 use bytes::Bytes;
 use kvd_core::key::Key;
@@ -12,31 +12,33 @@ use std::cell::RefCell;
 use std::time::Instant;
 use zstd::bulk::{Compressor, Decompressor};
 
-/// Shorter values are stored as they are: there is nothing to win on them.
+/// Minimum size of a value for which compression is attempted. Shorter values gain nothing from it.
 pub const TRIED_BYTES_MIN: usize = 64;
 
-/// Of 22. Level 3 takes half as long again and makes records of JSON no smaller.
+/// The zstd compression level, out of 22. Level 3 takes 50% longer and does not make JSON records
+/// any smaller.
 const ZSTD_LEVEL: i32 = 1;
 
-/// Above so many bytes the work leaves the threads that serve requests, which it would hold up
-/// for milliseconds.
+/// Maximum size of a value that is processed on a request thread. Larger values would block the
+/// thread for milliseconds.
 const INLINE_BYTES_MAX: usize = 256 * 1024;
 
 thread_local! {
-    // Kept, for they take several times as long to make as a value of 1 KiB to compress or restore.
-    // None for want of memory.
+    // The contexts are reused because creating one takes several times as long as processing a 1
+    // KiB value. They are `None` if allocation failed.
     static ZSTD_COMPRESSOR: RefCell<Option<Compressor<'static>>> =
         RefCell::new(Compressor::new(ZSTD_LEVEL).ok());
     static ZSTD_DECOMPRESSOR: RefCell<Option<Decompressor<'static>>> =
         RefCell::new(Decompressor::new().ok());
 }
 
-/// Stored bytes that are not what a client sent, compressed.
+/// The error returned when stored bytes do not decompress to their declared length.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the stored bytes are not a compressed value of the length they say")]
+#[error("the stored bytes do not decompress to the declared length")]
 pub struct NotCompressed;
 
-/// A client's value as it is to be stored: compressed, if that saves at least an eighth.
+/// Compresses a value for storage, or leaves it uncompressed if that would save less than 1/8 of
+/// its size.
 pub fn compress(codec: Codec, value: &Bytes) -> Value {
     let plain = || Value::Plain(value.clone());
     if value.len() < TRIED_BYTES_MIN {
@@ -44,19 +46,21 @@ pub fn compress(codec: Codec, value: &Bytes) -> Value {
     }
     let compressed = match codec {
         Codec::Lz4 => Some(lz4_flex::block::compress(value)),
-        // It fails for want of memory; the value is as good uncompressed.
+        // Compression fails only if memory is exhausted, and the value can then be stored
+        // uncompressed.
         Codec::Zstd => ZSTD_COMPRESSOR.with_borrow_mut(|zstd| zstd.as_mut()?.compress(value).ok()),
     };
     match (compressed, u32::try_from(value.len())) {
         (Some(bytes), Ok(length)) if bytes.len() <= value.len() - value.len() / 8 => {
-            // A copy: the compressor's buffer is as long as the worst case.
+            // Copy the bytes, because the compressor's buffer is sized for the worst case.
             Value::Compressed { codec, bytes: Bytes::copy_from_slice(&bytes), length }
         }
         _ => plain(),
     }
 }
 
-/// What the client sent. Never longer than the value says it was, whatever its bytes unfold to.
+/// Returns the original bytes of a stored value. The output never exceeds the declared length,
+/// whatever the compressed data contains.
 pub fn restore(value: &Value) -> Result<Bytes, NotCompressed> {
     let Value::Compressed { codec, bytes, length } = value else {
         return Ok(value.stored().clone());
@@ -70,7 +74,7 @@ pub fn restore(value: &Value) -> Result<Bytes, NotCompressed> {
     if written == Some(out.len()) { Ok(out.into()) } else { Err(NotCompressed) }
 }
 
-/// A client's value as a keyspace with this compression stores it.
+/// Converts a client's value to its stored form, compressing it if the keyspace has a codec.
 pub async fn keep(codec: Option<Codec>, value: Bytes, deadline: Instant) -> Result<Value, Failure> {
     match codec {
         None => Ok(Value::Plain(value)),
@@ -78,7 +82,7 @@ pub async fn keep(codec: Option<Codec>, value: Bytes, deadline: Instant) -> Resu
     }
 }
 
-/// The values of `records` as their clients sent them, each proven; empty for a tombstone.
+/// Decompresses and verifies the values of `records`. A tombstone yields empty bytes.
 pub async fn show(
     key: &Key,
     records: Vec<Record>,
@@ -92,19 +96,20 @@ pub async fn show(
         .await?
 }
 
-/// The value of `record` as its client sent it, held to the checksum its coordinator took then.
+/// Decompresses the value of `record` and verifies it against the checksum computed when it was
+/// written.
 pub fn prove(key: &Key, record: &Record) -> Result<Bytes, Failure> {
     let Some(value) = &record.value else { return Ok(Bytes::new()) };
     match restore(value) {
         Ok(value) if value_checksum(key.bytes(), Some(&value)) == record.checksum => Ok(value),
         _ => {
             let key = errors::key_text(key.bytes());
-            Err(errors::internal(format!("a value of {key} is not what was put")))
+            Err(errors::internal(format!("corrupt value for key {key}: integrity check failed")))
         }
     }
 }
 
-/// Does work on so many bytes: here, or if they are many on a thread that serves no requests.
+/// Runs `work` inline if `bytes` is small, and otherwise on a blocking thread with a deadline.
 pub async fn within<T: Send + 'static>(
     deadline: Instant,
     bytes: usize,
@@ -115,8 +120,8 @@ pub async fn within<T: Send + 'static>(
     }
     match tokio::time::timeout_at(deadline.into(), tokio::task::spawn_blocking(work)).await {
         Ok(Ok(done)) => Ok(done),
-        Ok(Err(_)) => Err(errors::internal("a large value was dropped half way")),
-        Err(_) => Err(errors::overloaded("there was no time left to compress or restore a value")),
+        Ok(Err(_)) => Err(errors::internal("the task that compresses or decompresses a large value was aborted")),
+        Err(_) => Err(errors::overloaded("the deadline expired while compressing or decompressing a value")),
     }
 }
 
@@ -133,7 +138,7 @@ mod tests {
         b"to be compressed or not to be ".iter().copied().cycle().take(length).collect()
     }
 
-    /// Bytes nothing compresses: each the low byte of another step of a generator.
+    /// Returns incompressible bytes from a linear congruential generator.
     fn noise(length: usize) -> Bytes {
         let mut state = 1u64;
         let step = || {
@@ -144,7 +149,7 @@ mod tests {
     }
 
     fn declared(value: &Value, length: u32) -> Value {
-        let codec = value.codec().expect("it is compressed");
+        let codec = value.codec().expect("the value is compressed");
         Value::Compressed { codec, bytes: value.stored().clone(), length }
     }
 
@@ -178,7 +183,7 @@ mod tests {
     fn a_value_never_unfolds_to_more_or_less_than_it_says() {
         for codec in CODECS {
             let kept = compress(codec, &vec![0; 8 << 20].into());
-            assert!(kept.stored().len() < 100_000, "a bomb");
+            assert!(kept.stored().len() < 100_000, "the test value must be a decompression bomb");
             assert_eq!(restore(&declared(&kept, 1 << 20)), Err(NotCompressed));
             assert_eq!(restore(&declared(&kept, (8 << 20) - 1)), Err(NotCompressed));
             assert_eq!(restore(&declared(&kept, (8 << 20) + 1)), Err(NotCompressed));
@@ -207,7 +212,8 @@ mod tests {
                 let mut bytes = kept.stored().to_vec();
                 bytes[bit / 8] ^= 1 << (bit % 8);
                 let flipped = Value::Compressed { codec, bytes: bytes.into(), length: 1000 };
-                // What a bit stands for may not matter to the codec; the value always does.
+                // The codec may ignore some bits, but any value that is returned must be the
+                // original.
                 if let Ok(value) = shown(flipped) {
                     assert_eq!(value, text(1000), "{codec:?}, bit {bit}");
                 }

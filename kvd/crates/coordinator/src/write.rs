@@ -27,7 +27,7 @@ use proto::v1::{
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// The position of a write among the others of its key, in a last-write-wins keyspace.
+/// The position of a write among the other writes of its key, in a last-write-wins keyspace.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Precedence {
     /// The rank of the write, or 0.
@@ -37,17 +37,17 @@ pub(crate) struct Precedence {
 }
 
 impl Precedence {
-    /// The precedence of a write that arrives now.
+    /// Returns the precedence of a write that arrives now.
     pub(crate) fn now() -> Self {
         Self { rank: Rank::now(clock::now_ms(), None).0, is_above: false }
     }
 
-    /// The precedence of a write that is repeated because a replica holds the given rank.
+    /// Returns the precedence of a write that is repeated because a replica holds the given rank.
     pub(crate) fn above(rank: Rank) -> Self {
         Self { rank: Rank::now(clock::now_ms(), Some(rank)).0, is_above: true }
     }
 
-    /// The precedence of a write that replaces the given write and no later one.
+    /// Returns the precedence of a write that replaces the given write but no later one.
     pub(crate) fn just_above(rank: Option<Rank>) -> Self {
         Self { rank: rank.map_or(0, |rank| rank.0.saturating_add(1)), is_above: true }
     }
@@ -58,7 +58,8 @@ impl Precedence {
 pub(crate) enum ClientWrite {
     Put(PutRequest),
     Delete(DeleteRequest),
-    /// An add in a linearizable keyspace. Elsewhere an add is a put with `adds`, as between nodes.
+    /// An add in a linearizable keyspace. In other keyspaces an add is represented as a put with
+    /// `adds`, as it is between nodes.
     Add(AddRequest),
     Touch(TouchRequest),
 }
@@ -70,7 +71,7 @@ pub(crate) struct Fields<'a> {
     pub(crate) action: Action,
     pub(crate) keyspace: &'a str,
     pub(crate) key: &'a Bytes,
-    /// `None` only for a delete.
+    /// The value to write, which is `None` only for a delete.
     pub(crate) value: Option<&'a Bytes>,
     pub(crate) context: &'a Bytes,
     pub(crate) replace: bool,
@@ -104,7 +105,7 @@ impl Fields<'_> {
             return Ok(RequestId::default());
         }
         RequestId::from_slice(self.request_id).ok_or_else(|| {
-            errors::argument("the request id is not allowed", "it has 16 bytes, or none")
+            errors::argument("invalid request ID", "a request ID must be 16 bytes or empty")
         })
     }
 }
@@ -117,7 +118,7 @@ pub(crate) struct ValidatedWrite {
     pub(crate) keyspace: String,
     pub(crate) key: Key,
     pub(crate) quorum: Quorum,
-    /// W, if the request overrides it.
+    /// The write quorum W, if the request overrides it.
     pub(crate) w: Option<u8>,
     pub(crate) mode: Mode,
     /// The mode, if the request overrides it.
@@ -157,7 +158,7 @@ impl ClientWrite {
         CoordinateCall { write: Some(write), rank: precedence.rank, is_above: precedence.is_above }
     }
 
-    /// The size of the key and the value, in bytes.
+    /// Returns the size of the key and the value, in bytes.
     pub(crate) fn size(&self) -> usize {
         let fields = self.fields();
         fields.key.len() + fields.value_len()
@@ -176,7 +177,7 @@ impl ClientWrite {
         }
     }
 
-    /// Whether the write has no context and must supersede the values that a get returns.
+    /// Returns whether the write has no context and must supersede the values that a get returns.
     pub(crate) fn replaces_current_values(&self) -> bool {
         let fields = self.fields();
         fields.replace && fields.context.is_empty()
@@ -370,34 +371,35 @@ impl ValidatedWrite {
         Precedence { rank, is_above: self.is_above }
     }
 
-    /// Whether the write deletes whatever its coordinator holds.
+    /// Returns whether the write is a delete without a context, which removes whatever its
+    /// coordinator holds.
     fn is_blind_delete(&self) -> bool {
         self.intent.context.is_none()
     }
 
-    /// Whether a new member is still connecting, and there is time to wait for it.
+    /// Returns whether a new member is still connecting and there is time to wait for it.
     pub(crate) fn may_wait_for_new_members(&self) -> bool {
         self.has_half_its_time() && self.cluster.peers.values().any(|peer| peer.is_new())
     }
 
-    /// Whether more than half of the timeout remains.
+    /// Returns whether more than half of the timeout remains.
     pub(crate) fn has_half_its_time(&self) -> bool {
         self.deadline.saturating_duration_since(clock::now()) > self.started.elapsed()
     }
 
-    /// The replica sets of the key under the active layouts.
+    /// Returns the replica sets of the key under the active layouts.
     pub(crate) fn parties(&self) -> Result<Parties, Failure> {
         let (keyspace, token) = (self.key.keyspace(), self.key.token());
         let parties = preference::parties(&self.cluster.history, keyspace, token, self.w);
         parties.ok_or_else(errors::layout_stale)
     }
 
-    /// The layouts that these replica sets are based on.
+    /// Returns the layouts that these replica sets are based on.
     pub(crate) fn known(&self, parties: &Parties) -> Known {
         Known { newest: self.cluster.layout.id(), sets: parties.sets.clone().into() }
     }
 
-    /// The inputs to the choice of a coordinator.
+    /// Returns the inputs to the choice of a coordinator.
     pub(crate) fn writer<'a>(
         &self,
         node: &Node,
@@ -415,13 +417,13 @@ impl ValidatedWrite {
         }
     }
 
-    /// The replicas to forward the write to, in order of preference.
+    /// Returns the replicas to forward the write to, in order of preference.
     pub(crate) fn coordinators(&self, node: &Node, parties: &Parties) -> Vec<Uid> {
         self.writer(node, parties, false)
             .order(|uid| rank(node, &self.cluster, uid, Peer::write_us))
     }
 
-    /// Whether another member is reachable.
+    /// Returns whether another member is reachable.
     pub(crate) fn reaches(&self, uid: Uid) -> bool {
         self.cluster.peers.get(&uid).is_some_and(|peer| peer.is_usable())
     }
@@ -436,7 +438,8 @@ impl ValidatedWrite {
         Ok(())
     }
 
-    /// Whether a replica accepts this write. A replica with a full disk accepts only deletes.
+    /// Returns whether a replica accepts this write. A replica with a full disk accepts only
+    /// deletes.
     pub(crate) fn is_accepted_by(&self, peer: &Peer) -> bool {
         if self.is_put() { peer.takes_puts() } else { peer.is_usable() }
     }
@@ -445,7 +448,7 @@ impl ValidatedWrite {
         self.intent.record.value.is_some()
     }
 
-    /// The input of the replication state machine, with this node as the coordinator.
+    /// Returns the input of the replication state machine, with this node as the coordinator.
     pub(crate) fn spec(&self, node: &Node, parties: &Parties) -> WriteSpec {
         let place = (&*self.cluster.layout, self.key.keyspace(), self.key.token());
         let accepts = |uid| self.cluster.peers.get(&uid).is_some_and(|it| self.is_accepted_by(it));
@@ -453,7 +456,8 @@ impl ValidatedWrite {
     }
 }
 
-/// The error for a write that is rejected before anything is stored, because too few replicas accept it.
+/// Returns the error for a write that is rejected before anything is stored, because too few
+/// replicas accept it.
 pub(crate) fn too_few_replicas(
     cluster: &Cluster,
     (verb, key): (&str, &Key),

@@ -1,6 +1,6 @@
-//! One connection to a peer: a stream on which calls are matched with their answers by id, and sent
-//! in the batches they happen to come in. What is heard on that for requests says how the peer is;
-//! the one for bulk only carries.
+//! The outbound side of a peer connection. Calls are batched opportunistically and matched with
+//! their responses by ID. Traffic on the request link determines whether the peer is usable. The
+//! bulk link only carries calls.
 
 use super::messages::{self, Ended, Receiving, Sending};
 use crate::membership::{exchange, levels, witness};
@@ -24,60 +24,64 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tonic::transport::Endpoint;
 
-/// A message is sent once it holds so many bytes, so that a large value delays few others.
+/// Size at which a batch is sent without adding more calls, so that a large value delays few
+/// others.
 const BATCH_BYTES: usize = 1024 * 1024;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const BEAT_EVERY: Duration = Duration::from_secs(1);
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
-/// With calls unanswered and nothing heard for so long, a beat is sent at once.
+/// A heartbeat is sent immediately if calls are outstanding and nothing has been received for this
+/// long.
 const ASK_AFTER: Duration = Duration::from_millis(200);
 
-/// With a beat unanswered (or impossible to send) and nothing heard for so long, the peer is
-/// passed over until it says anything. Only a beat is held against it: it is answered without
-/// touching a disk, so its silence is no slow fsync.
+/// The peer is marked unusable, until it next responds, if nothing has been received for this long
+/// while a heartbeat is unanswered or a send is blocked. Other unanswered calls do not count,
+/// because only heartbeats are answered without disk I/O and so cannot be delayed by a slow fsync.
 const SUSPECT_AFTER: Duration = Duration::from_millis(500);
 
-/// With nothing heard for so long, though a beat is due every second, the link is broken. So is one
-/// for bulk if a call on it had no answer by its deadline: nothing is due there but answers.
+/// A request link, which carries a heartbeat every second, is considered broken if nothing has been
+/// received for this long. A bulk link receives only responses, so it is considered broken only if
+/// a call has also timed out.
 const SILENT_AFTER: Duration = Duration::from_secs(3);
 
-/// Why a peer takes no more may still be on its way for so long.
+/// Time to keep reading after a write fails, because the peer's reason for closing may still be in
+/// transit.
 const LAST_WORD_MAX: Duration = Duration::from_millis(100);
 
-/// On a link for bulk something is said at least so often, if only that this node is there.
+/// Maximum idle time on a bulk link before an empty keepalive message is sent.
 const SAY_SOMETHING_EVERY: Duration = Duration::from_secs(3);
 
-/// A link that has lived long enough and could not be followed by another yet goes on for so long
-/// before the next try.
+/// Delay between attempts to open a replacement connection. The old connection stays in use in the
+/// meantime.
 const SUCCESSOR_AGAIN_AFTER: Duration = Duration::from_secs(1);
 
-/// What was sent on a link that was followed by another has so long to be answered there.
+/// Time that calls on a replaced connection get to receive their responses.
 const FINISH_MAX: Duration = Duration::from_secs(20);
 
-/// The id of every beat: one is under way at a time, and nobody waits for it.
+/// The call ID of every heartbeat. Only one is in flight at a time, and no caller waits for it.
 const BEAT_ID: u64 = 0;
 
-/// A connection that was made.
+/// An established connection to a peer.
 pub(super) struct Connection {
     requests: Sending<LinkRequest>,
     replies: Receiving<LinkReply>,
 }
 
-/// Signs of life on one connection.
+/// Timestamps of recent activity on a connection, used to detect a silent peer.
 struct Signs {
-    /// When the peer last said anything, or the connection was made.
+    /// The time of the last message from the peer, or of connecting if there has been none.
     heard: Instant,
     ever_heard: bool,
-    /// When the beat that is unanswered was sent.
+    /// The time at which the unanswered heartbeat was sent.
     beat_pending: Option<Instant>,
     last_beat: Option<Instant>,
-    /// Since when a message has been waiting for the peer to take it.
+    /// The time at which the send that is currently in progress began.
     sending: Option<Instant>,
-    /// When one was last sent.
+    /// The time at which the last message was sent.
     said: Instant,
-    /// When the newest call was sent that had no answer by its deadline.
+    /// The send time of the most recent call that timed out.
     given_up: Option<Instant>,
 }
 
@@ -95,16 +99,16 @@ impl Signs {
     }
 }
 
-/// How a link came to its end.
+/// The way in which a link ended.
 pub(super) enum End {
-    /// It broke, for this reason. Whether the peer ever said anything on it.
+    /// The link failed. Holds the reason, and whether the peer ever responded on it.
     Broke(String, bool),
-    /// It has lived long enough: calls go by this one from now on, and what was sent is still answered
-    /// on the old.
+    /// The link was replaced by this connection. Calls already sent still receive their responses
+    /// on the old one.
     Succeeded(Box<Connection>),
 }
 
-/// One connection's life.
+/// The state of one outbound connection over its lifetime.
 pub(super) struct Link {
     node: Arc<Node>,
     peer: Arc<Peer>,
@@ -115,7 +119,7 @@ pub(super) struct Link {
 }
 
 impl Link {
-    /// A link to `peer` for the calls of a lane.
+    /// Creates a link that carries the calls of `lane` to `peer`.
     pub(super) fn new(node: &Arc<Node>, peer: &Arc<Peer>, lane: Lane) -> Self {
         Self {
             node: Arc::clone(node),
@@ -127,11 +131,11 @@ impl Link {
         }
     }
 
-    /// Sends, receives and watches until the link breaks, or another takes its place.
+    /// Sends, receives and monitors until the link fails or is replaced.
     ///
-    /// Side by side: were reading to wait for writing, two nodes could each wait for the other to
-    /// take its answers; were watching to wait for writing, a peer that stops reading would never
-    /// be noticed.
+    /// The three run concurrently. If reading waited for writing, two nodes could deadlock, each
+    /// waiting for the other to read its responses. If monitoring waited for writing, a peer that
+    /// stops reading would never be detected.
     pub(super) async fn drive(self, connection: Connection, waiting: &mut Waiting) -> End {
         let Connection { mut requests, mut replies } = connection;
         let why = tokio::select! {
@@ -152,8 +156,8 @@ impl Link {
         End::Broke(why, ever_heard)
     }
 
-    /// Another connection to the peer, once this one has lived long enough, or certificates are in
-    /// force that it was not made with.
+    /// Opens a replacement connection when this one reaches its maximum age or the certificates are
+    /// reloaded.
     async fn successor(&self) -> Connection {
         let security = &self.node.security;
         let reloaded = async {
@@ -171,15 +175,15 @@ impl Link {
                 Ok(next) => return next,
                 Err(refused) => {
                     let why = refused.why;
-                    tracing::debug!(why, "no new link to {} yet", self.node.name_of(self.peer.uid));
+                    tracing::debug!(why, "failed to open a replacement connection to {}; retrying", self.node.name_of(self.peer.uid));
                 }
             }
             tokio::time::sleep(SUCCESSOR_AGAIN_AFTER).await;
         }
     }
 
-    /// Hears the answers to what was sent. `requests` stays open meanwhile, or the peer would take
-    /// this side for gone.
+    /// Waits for the responses to outstanding calls on a replaced connection. `requests` stays open
+    /// in the meantime, because the peer would otherwise assume that this node has disconnected.
     async fn finish(self, mut requests: Sending<LinkRequest>, mut replies: Receiving<LinkReply>) {
         let answered = async {
             requests.finish().await;
@@ -187,12 +191,12 @@ impl Link {
             while self.sent.look().oldest.is_some() {
                 look.tick().await;
             }
-            "succeeded by another link".to_owned()
+            "connection replaced".to_owned()
         };
         let why = tokio::select! {
             why = self.read(&mut replies) => why,
             why = answered => why,
-            () = tokio::time::sleep(FINISH_MAX) => "its link was too old".to_owned(),
+            () = tokio::time::sleep(FINISH_MAX) => "did not respond before the replaced connection was closed".to_owned(),
         };
         self.sent.lose(&why);
         drop(requests);
@@ -243,17 +247,17 @@ impl Link {
         }
     }
 
-    /// Heeds what the peer says of this node's starts.
+    /// Acts on the peer's report of whether this node has lost starts or data.
     async fn hear(&self, stamp: &Stamp) -> Result<(), String> {
         if stamp.forgot_starts > 0 {
             let who = self.node.name_of(self.peer.uid);
             witness::forgot(&self.node, &who, stamp.forgot_starts).await;
-            return Err("has seen later starts of this node".into());
+            return Err("has seen a later start of this node".into());
         }
         if stamp.forgot_data {
             let who = self.node.name_of(self.peer.uid);
             witness::forgot_data(&self.node, &who).await;
-            return Err("was told of more than this node holds".into());
+            return Err("has seen writes that this node no longer has".into());
         }
         if !self.peer.confirms() {
             witness::confirmed(&self.node);
@@ -261,7 +265,7 @@ impl Link {
         Ok(())
     }
 
-    /// Returns once the peer takes no more.
+    /// Sends queued calls and heartbeats. Returns when a send fails.
     async fn write(&self, requests: &mut Sending<LinkRequest>, waiting: &mut Waiting) {
         loop {
             let mut batch = Vec::new();
@@ -325,12 +329,13 @@ impl Link {
         }
     }
 
-    /// Judges the peer's silence, has beats sent, and sees that both sides' layouts meet.
+    /// Checks the request link for silence, schedules heartbeats, and starts a layout exchange if
+    /// needed.
     fn judge(&self, unanswered: Unanswered) -> Result<(), String> {
         let signs = lock(&self.signs);
         let silent = signs.heard.elapsed();
         if silent > SILENT_AFTER {
-            return Err(format!("silent for {} s", SILENT_AFTER.as_secs()));
+            return Err(format!("did not respond for {} s", SILENT_AFTER.as_secs()));
         }
         let for_long =
             |since: Option<Instant>| since.is_some_and(|at| at.elapsed() > SUSPECT_AFTER);
@@ -348,9 +353,9 @@ impl Link {
         Ok(())
     }
 
-    /// How long the peer may be silent here only the calls can tell: some wait for a checkpoint, and
-    /// nothing else is answered. It is stuck if one was given up and nothing was heard since it was
-    /// sent.
+    /// Checks the bulk link for silence. Silence alone is normal here, because some calls wait for
+    /// a checkpoint and there are no heartbeats. The link is stuck only if a call timed out and
+    /// nothing has been received since that call was sent.
     fn judge_bulk(&self, unanswered: Unanswered) -> Result<(), String> {
         let mut signs = lock(&self.signs);
         if signs.said.elapsed() >= SAY_SOMETHING_EVERY {
@@ -359,13 +364,14 @@ impl Link {
         signs.given_up = signs.given_up.max(unanswered.expired);
         let in_vain = signs.given_up.is_some_and(|sent| sent > signs.heard);
         match in_vain && signs.heard.elapsed() > SILENT_AFTER {
-            true => Err(format!("silent for {} s", signs.heard.elapsed().as_secs())),
+            true => Err(format!("did not respond for {} s", signs.heard.elapsed().as_secs())),
             false => Ok(()),
         }
     }
 
-    /// As long as the peer knows something else of the layouts than we do, the two are joined again:
-    /// were it done only when that is first seen, one failed try would leave them apart for ever.
+    /// Starts a layout exchange whenever the peer's layout digest differs from the local one. If
+    /// this ran only when the difference first appeared, one failed exchange would leave the two
+    /// nodes diverged permanently.
     fn exchange_layouts(&self) {
         let (Ok(cluster), Some(theirs)) = (self.node.cluster(), self.peer.history()) else {
             return;
@@ -385,16 +391,16 @@ fn check_stamp(node: &Node, peer: &Peer, stamp: &Stamp) -> Result<(), String> {
     let cluster = node.cluster().map_err(|blank| blank.what)?;
     match stamp {
         _ if stamp.cluster_id[..] != cluster.id.to_bytes() => {
-            Err(format!("at {} is a node of another cluster", peer.address))
+            Err(format!("is not at {}: the node there belongs to another cluster", peer.address))
         }
         _ if stamp.uid[..] != peer.uid.to_bytes() => {
-            Err(format!("at {} is another node of this cluster", peer.address))
+            Err(format!("is not at {}: a different member of this cluster is there", peer.address))
         }
-        // What it answers from an older copy of its data counts for nothing before it knows. It is
-        // told so on its own link.
+        // Ignore responses from a peer that runs on an older copy of its data and does not know it
+        // yet. It is informed over its own outbound link.
         _ => match start_from_wire(stamp.start.as_ref()).map(|told| judge(peer.seen(), told)) {
             Some(Verdict::Forgotten(_)) => {
-                Err("runs on an older copy of its data directory".into())
+                Err("is running on an older copy of its data directory".into())
             }
             Some(Verdict::ForgottenData) => Err("has lost writes that were on its disk".into()),
             Some(Verdict::Newer | Verdict::Known) | None => Ok(()),
@@ -402,15 +408,15 @@ fn check_stamp(node: &Node, peer: &Peer, stamp: &Stamp) -> Result<(), String> {
     }
 }
 
-/// Why a link could not be made.
+/// An error in opening a link to a peer.
 pub(super) struct Unconnected {
-    /// In a few words.
+    /// A short description of the error.
     pub why: String,
-    /// The node is there, but has not been given its cluster: it missed the invitation.
+    /// Whether the peer is running but blank, because it missed its invitation to the cluster.
     pub blank: bool,
 }
 
-/// Whether a peer says that this node was removed from the cluster.
+/// Returns whether a peer's error reports that this node was removed from the cluster.
 fn says_removed(status: &Status) -> bool {
     proto::error::detail(status).is_some_and(|detail| detail.code() == ErrorCode::Removed)
 }
@@ -427,12 +433,13 @@ pub(super) async fn connect(node: &Node, address: &str) -> Result<Connection, Un
     let connecting = async {
         match connect_plainly(&dial, address).await? {
             Some(connection) => Ok(connection),
-            // A kvd that knows no other links; or one that speaks TLS here, and says so there.
+            // The peer is an older version that supports only gRPC links, or it requires TLS and
+            // will report that over gRPC.
             None => {
                 let connection = connect_by_grpc(&dial, address).await?;
                 tracing::info!(
                     address,
-                    "the link is slower than it could be: an older kvd is there"
+                    "peer runs an older kvd version; falling back to the slower gRPC link"
                 );
                 Ok(connection)
             }
@@ -440,11 +447,11 @@ pub(super) async fn connect(node: &Node, address: &str) -> Result<Connection, Un
     };
     match tokio::time::timeout(CONNECT_TIMEOUT * 2, connecting).await {
         Ok(connected) => connected,
-        Err(_) => Err(format!("did not answer within {} s", CONNECT_TIMEOUT.as_secs() * 2).into()),
+        Err(_) => Err(format!("did not respond within {} s", CONNECT_TIMEOUT.as_secs() * 2).into()),
     }
 }
 
-/// `None`: whoever is there does not speak so.
+/// Connects using the native link framing. Returns `None` if the peer does not support it.
 async fn connect_plainly(dial: &Dial, address: &str) -> Result<Option<Connection>, Unconnected> {
     let stream = dial.stream(address, CONNECT_TIMEOUT).await.map_err(|error| plain(&error.why))?;
     let (mut reader, mut writer) = messages::split(stream, &[]);
@@ -460,7 +467,7 @@ async fn connect_plainly(dial: &Dial, address: &str) -> Result<Option<Connection
         Ok(Ok(false)) => Ok(None),
         Ok(Err(Ended::Refused(why))) => Err(refused(&proto::error::status(&why))),
         Ok(Err(Ended::Lost(error))) => Err(plain(&proto::tls::words(&error)).into()),
-        Err(_) => Err(format!("did not answer within {} ms", CONNECT_TIMEOUT.as_millis()).into()),
+        Err(_) => Err(format!("did not respond within {} ms", CONNECT_TIMEOUT.as_millis()).into()),
     }
 }
 
@@ -500,7 +507,8 @@ fn status_text(status: &Status) -> String {
     }
 }
 
-/// The many words of a transport for a peer that went away are "connection lost".
+/// Normalizes a transport error. The various messages for a disconnected peer all become
+/// "connection lost".
 fn plain(text: &str) -> String {
     let lower = text.to_ascii_lowercase();
     let gone = ["broken pipe", "connection reset", "stream closed", "connection error"];
@@ -509,7 +517,7 @@ fn plain(text: &str) -> String {
     }
     let mut text = text.to_owned();
     if let Some(first) = text.get_mut(..1) {
-        first.make_ascii_lowercase(); // it follows a name
+        first.make_ascii_lowercase(); // the text will follow a node name
     }
     text
 }

@@ -1,5 +1,5 @@
-//! The far end of a link that a peer made: takes its calls, and sends the answers in the batches they
-//! happen to come in. What a call is about is for whoever implements [`Answers`].
+//! The inbound side of a peer connection. It receives the peer's calls, passes them to a
+//! [`CallHandler`], and sends the responses in opportunistic batches.
 
 use super::messages::{self, Receiving, Sending};
 use crate::membership::{levels, witness};
@@ -19,41 +19,43 @@ use std::time::{Duration, Instant};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Interval, MissedTickBehavior};
 
-/// A peer that says nothing for so long, or twice that, is gone: on a link in use something is due every few seconds,
-/// and one that was followed by another is needed for no longer.
+/// A peer is considered gone after between one and two of these intervals without a message. An
+/// active link carries a message every few seconds, and a replaced link is not needed for longer
+/// than this.
 const SILENT_AFTER: Duration = Duration::from_secs(20);
 
-/// A greeting that began has to be over after so long.
+/// Time limit for receiving the rest of the link greeting.
 const GREETING_MAX: Duration = Duration::from_secs(5);
 
-/// Calls of one peer worked on at once. At the bound its stream is not read further, which flow control tells the
-/// peer.
+/// Maximum concurrent calls from one peer. At the limit, the node stops reading the stream, and
+/// flow control applies backpressure to the peer.
 const CALLS_MAX: usize = 2048;
 
-/// The same of its link for bulk.
+/// Maximum concurrent calls on a peer's bulk link.
 const BULK_CALLS_MAX: usize = 256;
 
-/// Writes of one peer coordinated here at once. One more is refused: were it to wait, two nodes
-/// that forward to each other could wait for each other.
+/// Maximum concurrent writes coordinated for one peer. Excess writes are rejected rather than
+/// queued, because two nodes that forward to each other could otherwise deadlock.
 const COORDINATED_MAX: usize = 1024;
 
-/// Answers in one message, at most.
+/// Maximum number of responses in one message.
 const BATCH_ANSWERS_MAX: usize = 64;
 
-/// A message is sent once it holds so many bytes.
+/// Size at which a batch of responses is sent without adding more.
 const BATCH_BYTES: usize = 1024 * 1024;
 
-/// Kibibytes of answers waiting to be sent to one peer, at most. At the bound its stream is not
-/// read further.
+/// Maximum KiB of responses queued for one peer. At the limit, the node stops reading the peer's
+/// stream.
 const ANSWERS_KIB_MAX: usize = 64 * 1024;
 
-/// The same of its link for bulk.
+/// Maximum KiB of responses queued on a peer's bulk link.
 const BULK_ANSWERS_KIB_MAX: usize = 16 * 1024;
 
-/// Who answers the calls of peers.
+/// A handler for calls from peers.
 pub trait Answers: Send + Sync + 'static {
-    /// Answers the calls of a message by [`FarEnd::answer`] on the spot, or [`FarEnd::later`] if that takes its
-    /// time.
+    /// Handles the calls in one message, responding immediately with
+    /// [`InboundConnection::respond`], or with [`InboundConnection::spawn_call`] for calls that
+    /// take time.
     fn take(
         &self,
         link: &FarEnd,
@@ -63,7 +65,7 @@ pub trait Answers: Send + Sync + 'static {
     ) -> impl Future<Output = ()> + Send;
 }
 
-/// Serves a link that a peer makes without gRPC.
+/// Exchanges greetings and serves a peer link that uses the native framing instead of gRPC.
 pub async fn greet(
     node: Arc<Node>,
     answers_it: Arc<impl Answers>,
@@ -86,8 +88,8 @@ pub async fn greet(
     }
 }
 
-/// Serves one of a peer's links until it leaves, or turns out to be no member. Each has bounds of its
-/// own: whatever one brings, the other is read on.
+/// Serves one peer link until the peer disconnects or turns out not to be a member. Each link has
+/// its own limits, so load on one never blocks the other.
 pub async fn serve(
     node: Arc<Node>,
     answers_it: Arc<impl Answers>,
@@ -137,7 +139,7 @@ pub async fn serve(
     }
 }
 
-/// The messages of a peer, as long as it is there.
+/// The stream of messages from a peer, with an idle timeout.
 struct Calls {
     messages: Receiving<LinkRequest>,
     look: Interval,
@@ -146,15 +148,16 @@ struct Calls {
 impl Calls {
     fn new(messages: Receiving<LinkRequest>) -> Self {
         let mut look = tokio::time::interval(SILENT_AFTER);
-        // While its calls are worked on nobody listens to it.
+        // The stream is not read while calls are being handled, so missed ticks must not count as
+        // silence.
         look.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Self { messages, look }
     }
 
-    /// The next; `None`: the peer is gone.
+    /// Returns the next message, or `None` if the peer has disconnected or timed out.
     async fn next(&mut self) -> Option<LinkRequest> {
         if let Receiving::Grpc(_) = self.messages {
-            return self.messages.next().await.ok()?; // HTTP/2 asks whether it is there
+            return self.messages.next().await.ok()?; // HTTP/2 keepalives detect a dead peer
         }
         let mut looks = 0;
         while looks < 2 {
@@ -171,15 +174,15 @@ impl Calls {
 async fn send_away(stranger: Failure, replies: &mut Sending<LinkReply>) {
     tracing::warn!(
         why = stranger.why,
-        "a link is refused: the sender cannot take part in this cluster"
+        "rejected peer connection: sender is not eligible to take part in this cluster"
     );
-    let _ = tokio::time::timeout(SILENT_AFTER, replies.refuse(&stranger)).await; // it may be gone
+    let _ = tokio::time::timeout(SILENT_AFTER, replies.refuse(&stranger)).await; // the peer may have disconnected
 }
 
-/// An answer and the room it takes until it is sent.
+/// A queued response and the memory permit that it holds until it is sent.
 type Waiting = (Answer, OwnedSemaphorePermit);
 
-/// Sends answers in the batches they happen to come in.
+/// Sends queued responses in opportunistic batches.
 async fn send_answers(
     node: &Node,
     from: Uid,
@@ -188,7 +191,8 @@ async fn send_answers(
 ) {
     let mut ready = Vec::with_capacity(BATCH_ANSWERS_MAX);
     while waiting.recv_many(&mut ready, BATCH_ANSWERS_MAX).await > 0 {
-        // What is just being answered goes with it: a message costs more than an answer.
+        // Yield so that responses that are almost ready join this batch, because a message costs
+        // more than a response.
         tokio::task::yield_now().await;
         while ready.len() < BATCH_ANSWERS_MAX
             && let Ok(answer) = waiting.try_recv()
@@ -207,7 +211,7 @@ async fn send_answers(
             let Ok(cluster) = node.cluster() else { return };
             let stamp = Some(node.stamp(&cluster, from));
             let reply = LinkReply { stamp, answers: std::mem::take(&mut batch) };
-            // One that takes nothing is gone, too.
+            // A peer that stops reading is also considered gone.
             let sent = tokio::time::timeout(SILENT_AFTER, replies.send(reply)).await;
             if sent != Ok(true) {
                 return;
@@ -216,15 +220,15 @@ async fn send_answers(
     }
 }
 
-/// One link of a peer.
+/// The inbound side of one peer link.
 pub struct FarEnd {
-    /// This node.
+    /// The local node.
     pub node: Arc<Node>,
-    /// Who made it.
+    /// The peer that opened the link.
     pub from: Uid,
-    /// It is for what is done in the background.
+    /// Whether this is the bulk link, which carries background work.
     pub is_bulk: bool,
-    /// Room for writes that this node coordinates for the peer.
+    /// Permits for the writes that this node coordinates on behalf of the peer.
     pub coordinating: Arc<Semaphore>,
     answers: mpsc::Sender<Waiting>,
     calls_max: usize,
@@ -234,24 +238,26 @@ pub struct FarEnd {
 }
 
 impl FarEnd {
-    /// Judges the start of the peer that its first message tells.
+    /// Validates a link's first message and checks the start that it reports against the peer's
+    /// known starts.
     async fn hear(&self, first: &LinkRequest) -> Result<Verdict, Failure> {
         let cluster = self.node.cluster()?;
         let stamp = first.stamp.clone().unwrap_or_default();
         check_stamp(&self.node, &cluster, self.from, &stamp)?;
         levels::check_message(&self.node, self.from, &stamp).await?;
         let told = start_from_wire(stamp.start.as_ref());
-        let told = told.ok_or_else(|| errors::stranger("the message does not tell its start"))?;
+        let told = told.ok_or_else(|| errors::stranger("the message does not identify the sender's start"))?;
         let peer = cluster.peers.get(&self.from);
         let peer = peer.ok_or_else(|| errors::stranger("the sender is not a member"))?;
         match self.is_bulk {
             false => witness::hear(&self.node, &cluster, peer, told).await,
             true if witness::knows(peer, told) => Ok(Verdict::Known),
-            true => Err(errors::stranger("a link for bulk comes after the one for requests")),
+            true => Err(errors::stranger("the bulk link was opened before the request link was established")),
         }
     }
 
-    /// Returns when the peer leaves or starts anew; with the reason, if it is sent away.
+    /// Handles calls until the peer disconnects or restarts. Returns the error if the peer is
+    /// rejected.
     async fn take_calls(
         &self,
         answers: &impl Answers,
@@ -260,7 +266,7 @@ impl FarEnd {
     ) -> Option<Failure> {
         let start = first.stamp.as_ref().and_then(|stamp| stamp.start.clone());
         let mut next = Some(first);
-        // The second link says nothing that the first has not.
+        // A bulk link follows a request link, which has already shown that the peer is reachable.
         if !self.is_bulk
             && let Some(peer) = self.node.cluster().ok()?.peers.get(&self.from)
         {
@@ -276,7 +282,7 @@ impl FarEnd {
                 return Some(refused);
             }
             if !is_same_start(stamp.start.as_ref(), start.as_ref()) {
-                return None; // it has begun another incarnation, and makes another link
+                return None; // the peer has a new incarnation and will open a new link
             }
             answers.take(self, &cluster, &stamp, request.calls).await;
             next = calls.next().await;
@@ -284,13 +290,13 @@ impl FarEnd {
         None
     }
 
-    /// Sends the answer to a call.
+    /// Sends the response to a call.
     pub async fn answer(&self, id: u64, outcome: Result<answer::Body, Failure>) {
         let (answers, room) = (&self.answers, &self.answers_room);
         send_answer(answers, (room, self.answers_kib), id, outcome).await;
     }
 
-    /// Works in a task of its own, as long as the caller waits for it.
+    /// Runs a call in its own task and sends its response. The work is cancelled after `timeout`.
     pub async fn later(
         &self,
         id: u64,
@@ -300,7 +306,8 @@ impl FarEnd {
         self.later_all(1, patience, None, async move { vec![(id, work.await)] }).await;
     }
 
-    /// The same where it is for a client's request: the log tells of it if it is slow.
+    /// Runs a call like [`Self::spawn_call`], and logs it if it is slow. Used for calls that are
+    /// part of a client request.
     pub async fn later_part(
         &self,
         id: u64,
@@ -311,7 +318,8 @@ impl FarEnd {
         self.later_all(1, patience, part, async move { vec![(id, work.await)] }).await;
     }
 
-    /// The same for several calls, each of which has its answer in the end.
+    /// Runs several calls in one task like [`Self::spawn_tracked_call`], and sends a response to
+    /// each.
     pub async fn later_all(
         &self,
         calls: usize,
@@ -344,7 +352,7 @@ impl FarEnd {
     }
 }
 
-/// The log tells of what this node did for a request that another was asked, if it was slow.
+/// Records the end of a peer's call in the slow request log.
 pub fn part_ended(
     node: &Node,
     from: Uid,
@@ -370,17 +378,17 @@ async fn send_answer(
     let answer = Answer { id, body };
     let kib = (answer.encoded_len() / 1024 + 1).min(room_kib) as u32;
     let Ok(room) = Arc::clone(room).acquire_many_owned(kib).await else { return };
-    let _ = answers.send((answer, room)).await; // the link may be gone
+    let _ = answers.send((answer, room)).await; // the link may have closed
 }
 
-/// Whether this message comes from the member it says, and is meant for this node.
+/// Checks that a message comes from the member that it names and is addressed to this node.
 fn check_stamp(node: &Node, cluster: &Cluster, from: Uid, stamp: &Stamp) -> Result<(), Failure> {
     match stamp {
         _ if stamp.cluster_id[..] != cluster.id.to_bytes() => {
             Err(errors::stranger("the message is from another cluster"))
         }
         _ if stamp.to_uid[..] != node.uid.to_bytes() => {
-            Err(errors::stranger(format!("the message is for another node; this is {}", node.uid)))
+            Err(errors::stranger(format!("the message is addressed to another node; this node is {}", node.uid)))
         }
         _ if !cluster.peers.contains_key(&from) && cluster.layout.removed().contains_key(&from) => {
             Err(errors::removed(&cluster.name_of(from)))

@@ -1,5 +1,6 @@
-//! The messages of a link, as they travel. Each goes behind its length, on a connection that carries nothing else.
-//! To and from a kvd that does not know this they go by gRPC: the same messages, for more processor time.
+//! Message framing for peer links. The native format sends length-prefixed messages on a dedicated
+//! connection. Older nodes that do not support it exchange the same messages over gRPC, which uses
+//! more CPU time.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use kvd_net::errors::{self, Failure};
@@ -13,39 +14,40 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
 
-/// What a message is, and its length.
+/// Size of a frame header: one byte for the frame type and four for the length.
 const HEADER_BYTES: usize = 5;
 
-/// One of the link's own.
+/// The frame type of a regular link message.
 const MESSAGE: u8 = 1;
 
-/// The last one: why the link is refused.
+/// The frame type of a final message that gives the reason for rejecting the link.
 const REFUSAL: u8 = 2;
 
-/// There is room for so much when more is read, at least.
+/// Minimum free buffer space reserved before each read.
 const READ_BYTES: usize = 16 * 1024;
 
-/// What is kept for the next message to be written into.
+/// Maximum size of a write buffer that is kept for reuse.
 const KEPT_BYTES: usize = 64 * 1024;
 
-/// Those that come.
+/// The receiving half of a link.
 pub enum Receiving<M> {
-    /// By gRPC.
+    /// Messages arrive on a gRPC stream.
     Grpc(Streaming<M>),
-    /// By themselves.
+    /// Messages arrive in the native framing.
     Plain(Reader),
 }
 
-/// Those that go.
+/// The sending half of a link.
 pub enum Sending<M> {
-    /// By gRPC.
+    /// Messages are sent on a gRPC stream.
     Grpc(mpsc::Sender<Result<M, Status>>),
-    /// By themselves.
+    /// Messages are sent in the native framing.
     Plain(Writer),
 }
 
 impl<M: Message + Default + 'static> Receiving<M> {
-    /// The next; `None`: the other side has ended the link. Whoever leaves while it waits misses nothing.
+    /// Returns the next message, or `None` if the peer closed the link. This method is cancellation
+    /// safe.
     pub async fn next(&mut self) -> Result<Option<M>, Status> {
         let reader = match self {
             Self::Grpc(messages) => return messages.message().await,
@@ -63,7 +65,7 @@ impl<M: Message + Default + 'static> Receiving<M> {
 }
 
 impl<M: Message> Sending<M> {
-    /// Sends one. Returns whether the other side is still there.
+    /// Sends a message. Returns `false` if the connection has failed.
     pub async fn send(&mut self, message: M) -> bool {
         match self {
             Self::Grpc(messages) => messages.send(Ok(message)).await.is_ok(),
@@ -71,7 +73,7 @@ impl<M: Message> Sending<M> {
         }
     }
 
-    /// Says why the link ends.
+    /// Sends the reason for rejecting the link.
     pub async fn refuse(&mut self, why: &Failure) {
         match self {
             Self::Grpc(messages) => drop(messages.send(Err(proto::error::status(why))).await),
@@ -79,20 +81,20 @@ impl<M: Message> Sending<M> {
         }
     }
 
-    /// Sends what is left of a message that nobody waited for to the end.
+    /// Sends the rest of a message whose send was cancelled.
     pub async fn finish(&mut self) {
         if let Self::Plain(writer) = self {
-            let _ = writer.flush().await; // whoever reads the answers finds out
+            let _ = writer.flush().await; // the reading side will detect any error
         }
     }
 }
 
-/// Why no message comes any more.
+/// An error in reading from a link.
 #[derive(Debug)]
 pub enum Ended {
-    /// The other side does not want the link.
+    /// The peer rejected the link.
     Refused(Failure),
-    /// The connection is no more, or what comes is none of this.
+    /// The connection failed or delivered invalid data.
     Lost(io::Error),
 }
 
@@ -102,20 +104,21 @@ impl From<io::Error> for Ended {
     }
 }
 
-/// Reads messages, whatever pieces they come in.
+/// Reads frames from a stream, reassembling partial reads.
 pub struct Reader {
     stream: ReadHalf<Box<dyn Stream>>,
     heard: BytesMut,
 }
 
-/// Writes messages.
+/// Writes frames to a stream.
 pub struct Writer {
     stream: WriteHalf<Box<dyn Stream>>,
-    /// What is still to be sent.
+    /// The bytes that have not been written yet.
     left: BytesMut,
 }
 
-/// Both ends of a connection of which something was `heard` already.
+/// Splits a stream into a frame reader and a frame writer. `received` holds the bytes already read
+/// from it.
 pub fn split(stream: Box<dyn Stream>, heard: &[u8]) -> (Reader, Writer) {
     let (reading, writing) = tokio::io::split(stream);
     let reader = Reader { stream: reading, heard: BytesMut::from(heard) };
@@ -123,8 +126,9 @@ pub fn split(stream: Box<dyn Stream>, heard: &[u8]) -> (Reader, Writer) {
 }
 
 impl Reader {
-    /// Hears the greeting; `false`: this is something else. HTTP/2 begins with the same byte, and says more
-    /// than a greeting is long.
+    /// Reads the link greeting. Returns `false` if the peer uses another protocol. An HTTP/2
+    /// response starts with the same byte, but is longer than the greeting, so this does not block
+    /// on it.
     pub async fn greeted(&mut self) -> Result<bool, Ended> {
         loop {
             match self.heard.first() {
@@ -148,7 +152,7 @@ impl Reader {
             if let Some(mut header) = self.heard.get(..HEADER_BYTES) {
                 let (kind, length) = (header.get_u8(), header.get_u32() as usize);
                 if !matches!(kind, MESSAGE | REFUSAL) || length > MESSAGE_BYTES_MAX {
-                    let why = "what it says is no message of a link";
+                    let why = "invalid frame on peer link";
                     return Err(io::Error::new(io::ErrorKind::InvalidData, why).into());
                 }
                 wanted += length;
@@ -170,12 +174,13 @@ impl Reader {
         }
     }
 
-    /// Reads on towards `wanted` bytes; `false`: there is no more. Room is made as bytes come, not as they are told of.
+    /// Reads more data toward a total of `needed` bytes. Returns `false` at the end of the stream.
+    /// The buffer grows with the bytes actually received, not with the declared length.
     async fn more(&mut self, wanted: usize) -> io::Result<bool> {
         let there = self.heard.len();
         self.heard.reserve(wanted.saturating_sub(there).min(there).max(READ_BYTES));
         match self.stream.read_buf(&mut self.heard).await {
-            // Whoever dies takes no leave of TLS.
+            // A peer that crashes does not send a TLS `close_notify`.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(false),
             read => Ok(read? > 0),
         }
@@ -183,12 +188,12 @@ impl Reader {
 }
 
 fn refusal(message: Bytes) -> Failure {
-    let unknown = |_| errors::stranger("it gave no reason that this kvd knows");
+    let unknown = |_| errors::stranger("the peer rejected the link with an error that this node cannot decode");
     ErrorDetail::decode(message).map_or_else(unknown, Box::new)
 }
 
 impl Writer {
-    /// Says that this is a link.
+    /// Sends the link greeting.
     pub async fn greet(&mut self) -> io::Result<()> {
         self.left.put_slice(LINK_GREETING);
         self.flush().await
@@ -197,7 +202,7 @@ impl Writer {
     async fn send(&mut self, kind: u8, message: &impl Message) -> io::Result<()> {
         let length = message.encoded_len();
         if length > MESSAGE_BYTES_MAX {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, "a message is too long"));
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, "message exceeds the maximum size for a peer link"));
         }
         self.left.reserve(HEADER_BYTES + length);
         self.left.put_u8(kind);
@@ -206,7 +211,8 @@ impl Writer {
         self.flush().await
     }
 
-    /// Whoever leaves meanwhile has the rest sent before the next message.
+    /// Writes all buffered bytes. If this is cancelled, the remainder is sent before the next
+    /// message.
     async fn flush(&mut self) -> io::Result<()> {
         let is_large = self.left.len() > KEPT_BYTES;
         while !self.left.is_empty() {
@@ -230,7 +236,7 @@ mod tests {
     use std::time::Duration;
     use tokio::io::duplex;
 
-    /// What one side says, the other hears, through a pipe that holds `room` bytes.
+    /// Checks that messages of the given lengths arrive intact through a pipe of `capacity` bytes.
     async fn pass_on(lengths: Vec<usize>, room: usize) {
         let (near, far) = duplex(room);
         let (_, mut writer) = split(Box::new(near), &[]);
@@ -248,7 +254,7 @@ mod tests {
             assert!(reader.greeted().await.unwrap());
             let (mut receiving, mut heard) = (Receiving::<LinkReply>::Plain(reader), Vec::new());
             loop {
-                // Time and again nobody waits for it.
+                // Cancel the read repeatedly to test cancellation safety.
                 let next = tokio::time::timeout(Duration::ZERO, receiving.next()).await;
                 match next {
                     Ok(Ok(message)) => heard.push(message.unwrap()),

@@ -20,10 +20,10 @@ use std::time::Duration;
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
-/// A link for bulk that broke is made again so much later, if it is needed then.
+/// Delay before a failed bulk link is reopened, if it is still needed.
 const BULK_AGAIN_AFTER: Duration = Duration::from_millis(500);
 
-/// Links to every member there is, as long as the node runs.
+/// Maintains links to all members until the node stops.
 pub async fn run(node: Arc<Node>) {
     let mut changes = node.layouts.changes();
     loop {
@@ -49,7 +49,7 @@ fn link_to_new(node: &Arc<Node>, cluster: &Cluster) {
     }
 }
 
-/// Keeps the link for requests up, again and again.
+/// Keeps the request link to `peer` open, reconnecting with backoff whenever it fails.
 async fn keep(node: &Arc<Node>, peer: &Arc<Peer>, mut waiting: Waiting) {
     let mut backoff = BACKOFF_MIN;
     loop {
@@ -63,7 +63,8 @@ async fn keep(node: &Arc<Node>, peer: &Arc<Peer>, mut waiting: Waiting) {
                 broke(node, peer, &why);
                 witness::remember_position(node, peer).await;
             }
-            // It missed the invitation, or lost its disk: then it is another node now.
+            // The peer is blank. It either missed its invitation, or lost its disk and now has a
+            // new identity.
             Err(refused) if refused.blank => {
                 if let Err(why) = forming::invite(node, peer).await {
                     broke(node, peer, &why);
@@ -87,12 +88,12 @@ async fn keep(node: &Arc<Node>, peer: &Arc<Peer>, mut waiting: Waiting) {
 
 fn broke(node: &Node, peer: &Peer, why: &str) {
     if peer.broke(why) {
-        tracing::info!(why, "the link to {} broke", node.name_of(peer.uid));
+        tracing::info!(why, "lost peer connection to {}", node.name_of(peer.uid));
     }
 }
 
-/// Links for bulk when there is something to send and the other link is up. Not always: most of the
-/// time there is nothing, and a link that cannot be made then need not be tried.
+/// Opens the bulk link on demand, when calls are queued and the request link is up. The bulk link
+/// is usually not needed, so it is not kept open or retried while idle.
 async fn carry_bulk(node: &Arc<Node>, peer: &Arc<Peer>, mut waiting: Waiting) {
     loop {
         waiting.some().await;
@@ -111,14 +112,14 @@ async fn carry_bulk(node: &Arc<Node>, peer: &Arc<Peer>, mut waiting: Waiting) {
             why = carried => (why, BULK_AGAIN_AFTER),
             () = gone => (peer.why_not(), Duration::ZERO),
         };
-        tracing::debug!(why, "the link for bulk to {} broke", node.name_of(peer.uid));
+        tracing::debug!(why, "lost bulk connection to {}", node.name_of(peer.uid));
         waiting.refuse(&why);
         tokio::time::sleep(pause).await;
     }
 }
 
-/// Carries calls by this connection and those that follow it. Why the last of them broke, and whether
-/// the peer said anything on one.
+/// Sends calls over `connection` and its replacements. Returns the reason why the last connection
+/// failed, and whether the peer responded on any of them.
 async fn carry(
     node: &Arc<Node>,
     peer: &Arc<Peer>,

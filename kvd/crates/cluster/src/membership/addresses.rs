@@ -1,6 +1,6 @@
-//! At which addresses the members of the cluster are. Without TLS nothing else tells a node from a
-//! client before it has asked for anything. One that comes from an address it has just got is served as a
-//! client until its link is made anew.
+//! Tracks the IP addresses of cluster members. Without TLS, the address is the only way to
+//! distinguish a node from a client before its first request. A node that connects from a newly
+//! assigned address is treated as a client until it reconnects.
 
 use crate::node::{Cluster, Node};
 use futures_util::stream::{self, StreamExt};
@@ -11,54 +11,55 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Names are looked up so often, those that were not found sooner, new ones within [`LOOK_EVERY`].
+/// Interval between DNS lookups of a host name. Failed lookups are retried sooner, and new names
+/// are resolved within [`CHECK_INTERVAL`].
 const LOOKUP_EVERY: Duration = Duration::from_secs(60);
 const AGAIN_AFTER: Duration = Duration::from_secs(5);
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// So many at once.
+/// Maximum number of concurrent DNS lookups.
 const AT_ONCE: usize = 32;
 
-/// One lookup takes so long at most; what was known of the name stays known after one that failed.
+/// Time limit for one DNS lookup. After a failed lookup, the name keeps its previous addresses.
 const LOOKUP_MAX: Duration = Duration::from_secs(2);
 
-/// Addresses of members, of one state of the cluster.
+/// The literal IP addresses of members, cached for one cluster snapshot.
 #[derive(Default)]
 struct Known {
-    /// Which state: see [`Cluster::digest`].
+    /// The [`Cluster::digest`] of the snapshot that the addresses came from.
     digest: u64,
     addresses: HashSet<IpAddr>,
 }
 
-/// Where a member is that is known by a name.
+/// The resolved addresses of a member's host name.
 #[derive(Default)]
 struct Name {
-    /// When, and whether it was found.
+    /// The time of the last lookup, and whether it succeeded.
     looked_up: Option<(Instant, bool)>,
     addresses: Vec<IpAddr>,
 }
 
-/// Where the members of a node's cluster are.
+/// The IP addresses of the members of this node's cluster.
 pub struct Addresses {
     node: Arc<Node>,
     known: Mutex<Known>,
-    /// Of members known by a name; gone with the member.
+    /// The resolved host names of members. An entry is dropped when its member leaves.
     names: Mutex<HashMap<String, Name>>,
 }
 
 impl Addresses {
-    /// Of the members this node knows.
+    /// Creates an address tracker for the members of `node`'s cluster.
     pub fn of(node: Arc<Node>) -> Arc<Self> {
         Arc::new(Self { node, known: Mutex::default(), names: Mutex::default() })
     }
 
-    /// Looks names up before anybody comes. Whom this does not find in time is found by [`Self::run`]:
-    /// a node must not be kept from its work by a server of names.
+    /// Resolves host names before the node accepts connections. Names that time out are left to
+    /// [`Self::run`], so that a slow DNS server cannot delay startup.
     pub async fn first_look(&self) {
         let _ = tokio::time::timeout(LOOKUP_MAX, self.look()).await;
     }
 
-    /// Looks names up, as long as the node runs.
+    /// Resolves host names periodically until the node stops.
     pub async fn run(self: Arc<Self>) {
         let mut look = tokio::time::interval(LOOK_EVERY);
         loop {
@@ -67,7 +68,7 @@ impl Addresses {
         }
     }
 
-    /// Looks up the names that are due: new ones, old ones, and those that were not found.
+    /// Resolves the host names that are new, stale, or due for a retry.
     async fn look(&self) {
         let Ok(cluster) = self.node.cluster() else { return };
         let addresses = cluster.peers.values().map(|peer| &peer.address);
@@ -115,7 +116,7 @@ impl Members for Addresses {
     }
 }
 
-/// Addresses that stand for themselves.
+/// Returns the member addresses that are IP literals and need no lookup.
 fn literal(cluster: &Cluster) -> HashSet<IpAddr> {
     let parsed = cluster.peers.values().filter_map(|peer| peer.address.parse::<SocketAddr>().ok());
     parsed.map(|address| address.ip().to_canonical()).collect()

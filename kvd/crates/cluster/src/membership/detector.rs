@@ -1,9 +1,10 @@
-//! Who is up, in this node's opinion. Drives `foca`, which is SWIM (DSN'02): members probe each
-//! other, directly and through others, tell each other what they find, and contradict what is wrongly
-//! said of them. `kvd_core::membership::liveness` weighs that against what the link shows.
+//! The failure detector. It drives `foca`, an implementation of SWIM (DSN'02): members probe each
+//! other directly and indirectly, gossip the results, and refute false suspicions about themselves.
+//! `kvd_core::membership::liveness` combines that with the state of the direct link.
 //!
-//! Gossip travels as calls on the links between nodes. What is for a node without a link is dropped:
-//! the next packet says it again. Requests never ask here whom to send to; they go by the link alone.
+//! Gossip is sent as calls on the peer links. A packet for a node without a link is dropped, and
+//! later packets repeat its contents. Request routing depends only on the links, never on the
+//! failure detector.
 
 use crate::node::peer::Peer;
 use crate::node::{Cluster, Node};
@@ -22,18 +23,18 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
-/// How often the links are looked at, and timers that are due are seen to.
+/// Interval between checks of the links and of `foca`'s timers.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
-/// A packet that was not answered after so long is given up.
+/// Time limit for the response to a gossip packet.
 const PACKET_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Packets under way to all peers. One more is dropped.
+/// Maximum gossip packets in flight to all peers. Further packets are dropped.
 const PACKETS_MAX: usize = 256;
 
-/// How `foca` is to go about it.
+/// Returns the `foca` configuration.
 fn config() -> Config {
-    let some = |n| NonZeroUsize::new(n).expect("it is not 0");
+    let some = |n| NonZeroUsize::new(n).expect("value is nonzero");
     let every = |ms, members| {
         let frequency = Duration::from_millis(ms);
         Some(PeriodicParams { frequency, num_members: some(members) })
@@ -42,30 +43,32 @@ fn config() -> Config {
         probe_period: Duration::from_secs(1),
         probe_rtt: Duration::from_millis(400),
         num_indirect_probes: some(3),
-        // Those dropped for want of a link are counted too: enough to last for a suspicion.
-        max_transmissions: NonZeroU8::new(50).expect("it is not 0"),
-        // Longer than a node takes by the evidence of its own link, which is the better one.
+        // Packets dropped for lack of a link also count, so this must be high enough to outlast a
+        // suspicion.
+        max_transmissions: NonZeroU8::new(50).expect("50 is nonzero"),
+        // Longer than detection through the node's own link, which is the more reliable evidence.
         suspect_to_down_after: Duration::from_secs(6),
-        // A name that was down stays down; there is one for each member.
+        // An identity that was declared down stays down. There is only one per member, so this is
+        // bounded.
         remove_down_after: None,
         max_packet_size: some(PACKET_BYTES_MAX),
         notify_down_members: true,
         periodic_announce: every(5_000, 1),
-        periodic_announce_to_down_members: None, // who answers is greeted: see `Step::Greet`
+        periodic_announce_to_down_members: None, // a down member that responds is sent an announcement instead
         periodic_gossip: every(200, 3),
     }
 }
 
-/// How a node finds out who is up.
+/// A node's failure detector.
 pub struct Detector {
     node: Arc<Node>,
-    /// None on a blank node.
+    /// The protocol state, or `None` while the node is blank.
     swim: Mutex<Option<Swim>>,
 }
 
 type Protocol = Foca<Name, Packets, SmallRng, NoCustomBroadcast>;
 
-/// The protocol, its timers, and a watch for every other member.
+/// The SWIM protocol state, its timers, and the liveness state machine of each peer.
 struct Swim {
     foca: Protocol,
     timers: BTreeMap<(Instant, u64), Timer<Name>>,
@@ -75,7 +78,7 @@ struct Swim {
     room: Arc<Semaphore>,
 }
 
-/// What `foca` wants done.
+/// The packets and timers that `foca` requested during one step.
 #[derive(Default)]
 struct Wanted {
     packets: Vec<(Uid, Vec<u8>)>,
@@ -83,7 +86,7 @@ struct Wanted {
 }
 
 impl Runtime<Name> for Wanted {
-    /// Nothing waits for it: at every look the members are read as they are.
+    /// Ignores notifications, because every check reads the current member states directly.
     fn notify(&mut self, _: foca::Notification<'_, Name>) {}
 
     fn send_to(&mut self, to: Name, packet: &[u8]) {
@@ -109,7 +112,7 @@ impl Swim {
         }
     }
 
-    /// Lets `foca` do something, and does what it wants done.
+    /// Runs one `foca` step, then sends the packets and sets the timers that it requested.
     fn drive(
         &mut self,
         node: &Arc<Node>,
@@ -118,7 +121,7 @@ impl Swim {
     ) {
         let mut wanted = Wanted::default();
         if let Err(error) = work(&mut self.foca, &mut wanted) {
-            tracing::debug!(%error, "gossip that cannot be understood, or comes too late");
+            tracing::debug!(%error, "ignoring malformed or outdated gossip");
         }
         for (after, event) in wanted.timers {
             self.timers_set += 1;
@@ -134,7 +137,7 @@ impl Swim {
                 let _place = place;
                 let bytes = packet.len();
                 let body = call::Body::Gossip(GossipCall { packet: packet.into() });
-                // Its loss is part of the protocol.
+                // The protocol tolerates lost packets.
                 let _ = peer.call(body, bytes, clock::now() + PACKET_TIMEOUT).await;
             });
         }
@@ -147,7 +150,7 @@ impl Swim {
         }
     }
 
-    /// What gossip says of every member, what it calls it, and how often that one contradicted.
+    /// Returns each member's gossip state, identity and SWIM incarnation number.
     fn members(&self) -> BTreeMap<Uid, Member<Name>> {
         let members = self.foca.iter_membership_state();
         members.map(|member| (member.id().uid, member.clone())).collect()
@@ -159,12 +162,12 @@ fn own_name(node: &Node) -> Name {
 }
 
 impl Detector {
-    /// That of a node.
+    /// Creates the failure detector for `node`.
     pub fn new(node: &Arc<Node>) -> Arc<Self> {
         Arc::new(Self { node: Arc::clone(node), swim: Mutex::default() })
     }
 
-    /// Watches the others as long as the node runs.
+    /// Monitors the other members until the node stops.
     pub async fn run(self: Arc<Self>) {
         let mut look = tokio::time::interval(LOOK_EVERY);
         look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -181,8 +184,8 @@ impl Detector {
         }
     }
 
-    /// Takes over the members of the layout, whole: nobody waits to be discovered, and who is no member
-    /// is not asked any more.
+    /// Replaces the gossip member list with the layout's members. New members need no discovery,
+    /// and former members are no longer probed.
     fn take_members(&self, cluster: &Cluster) {
         let node = &self.node;
         let mut swim = lock(&self.swim);
@@ -198,15 +201,15 @@ impl Detector {
         let gone: Vec<Member<Name>> = gone.map(Member::down).collect();
         let members = cluster.peers.keys().map(|uid| Member::alive(Name::unmet(*uid)));
         let all: Vec<Member<Name>> = gone.into_iter().chain(members).collect();
-        // Not told on: everybody has the layout.
+        // Do not broadcast these updates, because every node has the layout.
         swim.drive(node, cluster, |foca, wanted| foca.apply_many(all.into_iter(), false, wanted));
     }
 
-    /// A peer sent a packet.
+    /// Handles a gossip packet from a peer.
     pub fn hear(&self, cluster: &Cluster, from: Uid, packet: &[u8]) -> Result<(), Failure> {
         let is_member = |uid| uid == self.node.uid || cluster.peers.contains_key(&uid);
         let packet = gossip::admit(packet, from, is_member)
-            .map_err(|error| errors::argument("the gossip is refused", error.to_string()))?;
+            .map_err(|error| errors::argument("invalid gossip packet", error.to_string()))?;
         if let Some(swim) = lock(&self.swim).as_mut() {
             swim.drive(&self.node, cluster, |foca, wanted| foca.handle_data(&packet, wanted));
         }
@@ -218,13 +221,14 @@ fn look_around(node: &Arc<Node>, cluster: &Cluster, swim: &mut Swim) {
     let now = clock::now();
     let away = now.duration_since(std::mem::replace(&mut swim.looked, now));
     if away >= Duration::from_millis(AWAY_AFTER_MS) {
-        // Who could not listen blames nobody for having said nothing.
+        // This node was paused and could not receive anything, so postpone the timers instead of
+        // suspecting its peers.
         let timers = std::mem::take(&mut swim.timers).into_iter();
         swim.timers = timers.map(|((at, number), event)| ((at + away, number), event)).collect();
     }
     let name = own_name(node);
     if name.start > swim.foca.identity().start {
-        // It was told of later starts than it knew.
+        // The start count has increased because a peer reported later starts of this node.
         swim.drive(node, cluster, |foca, wanted| foca.change_identity(name, wanted));
     }
     swim.drive_timers(node, cluster);
@@ -275,7 +279,7 @@ fn look_at(
     });
 }
 
-/// Keeps what this node thinks now, and tells what changed.
+/// Stores the peer's liveness state, and adds an event if it changed between up and down.
 fn conclude(node: &Node, cluster: &Cluster, peer: &Peer, state: State, linked: bool) {
     if !node.opinions.conclude(peer.uid, state, linked) {
         return;

@@ -1,5 +1,5 @@
-//! What a node knows of the layouts, as it is stored and told: a layout only to who has not got it, and
-//! then by what it changes of one that it has.
+//! Encodes the layout history for storage and for the wire. A layout is sent only to a peer that
+//! lacks it, and as a delta against a parent where possible.
 
 use crate::node::wire;
 use kvd_core::id::{KeyspaceId, LayoutId, Uid};
@@ -14,7 +14,7 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// As it is told to somebody who has the layouts `known`.
+/// Encodes the history for a peer that already has the layouts in `known`.
 pub fn told(history: &History, known: &BTreeSet<LayoutId>) -> v1::History {
     let mut told = named_only(history);
     let mut there: BTreeMap<LayoutId, &Layout> = BTreeMap::new();
@@ -34,7 +34,7 @@ pub fn told(history: &History, known: &BTreeSet<LayoutId>) -> v1::History {
     told
 }
 
-/// With its layouts named, none told.
+/// Encodes the history with layout IDs only, omitting the layouts themselves.
 fn named_only(history: &History) -> v1::History {
     let settled = |(id, settled): (&LayoutId, &Settled)| v1::Settled {
         layout_id: id.to_bytes().to_vec().into(),
@@ -69,7 +69,8 @@ fn named_only(history: &History) -> v1::History {
     }
 }
 
-/// A set that is not empty, of a ring cut at least as fine as the other of its mark.
+/// Encodes a partition set with at least `bits` partition bits, so that both sets of a mark have
+/// the same resolution.
 fn of_bits(parts: &Parts, bits: u32) -> bytes::Bytes {
     parts.refined(bits).as_bytes().to_vec().into()
 }
@@ -83,24 +84,24 @@ fn past_to_wire(past: &Past) -> v1::PastLayout {
     }
 }
 
-/// Of what was told.
+/// The result of decoding a history received from a peer.
 #[derive(Debug)]
 pub enum Heard {
-    /// All of it.
+    /// The complete history.
     All(History),
-    /// It names these layouts, and they are not there.
+    /// The message refers to these layouts, which are neither included nor known locally.
     Missing(Vec<LayoutId>),
 }
 
-/// The layouts that a message names.
+/// Returns the IDs of the layouts that a message refers to.
 pub fn names(wire: &v1::History) -> BTreeSet<LayoutId> {
     wire.layout_ids.iter().filter_map(|id| wire::layout_id(id)).collect()
 }
 
-/// Of what was told to a node that has the layouts `have` gives.
+/// Decodes a history received from a peer. `have` looks up the layouts that this node already has.
 ///
 /// # Errors
-/// What is wrong with it, in words.
+/// Returns a description of the problem if the message is malformed.
 pub fn heard(
     wire: &v1::History,
     have: impl Fn(LayoutId) -> Option<Arc<Layout>>,
@@ -145,7 +146,7 @@ fn history_of(layouts: Vec<Arc<Layout>>, wire: &v1::History) -> Result<History, 
     let mut marks = Marks::default();
     for it in &wire.marks {
         let key = (layout_id(&it.layout_id)?, KeyspaceId(it.keyspace), uid(&it.uid)?);
-        let parts = |bytes: &[u8]| Parts::from_bytes(it.bits, bytes).ok_or("a set of another ring");
+        let parts = |bytes: &[u8]| Parts::from_bytes(it.bits, bytes).ok_or("partition set does not match the partition count");
         let mark = Mark { synced: parts(&it.synced)?, closed: parts(&it.closed)? };
         marks.put(key, &mark);
     }
@@ -172,25 +173,25 @@ fn past_from_wire(past: &v1::PastLayout) -> Result<Past, String> {
 
 fn layout_id(bytes: &[u8]) -> Result<LayoutId, String> {
     let id = bytes.try_into().map(LayoutId::from_bytes);
-    id.map_err(|_| "a layout id has 16 bytes".into())
+    id.map_err(|_| "invalid layout ID: expected 16 bytes".into())
 }
 
 fn uid(bytes: &[u8]) -> Result<Uid, String> {
-    Uid::from_slice(bytes).ok_or_else(|| "a uid has 16 bytes".into())
+    Uid::from_slice(bytes).ok_or_else(|| "invalid node UID: expected 16 bytes".into())
 }
 
-/// What is stored of it beside its layouts, and what tells it apart.
+/// Encodes the history for storage, without its layouts. Returns the encoding and its digest.
 pub fn encode(history: &History) -> (Vec<u8>, u64) {
     let bytes = named_only(history).encode_to_vec();
     let digest: [u8; 32] = Sha256::digest(&bytes).into();
-    let digest = digest.first_chunk().expect("32 bytes begin with 8");
+    let digest = digest.first_chunk().expect("a SHA-256 digest has at least 8 bytes");
     (bytes, u64::from_be_bytes(*digest))
 }
 
-/// Of what was stored. `stored` gives a layout by its id.
+/// Decodes a stored history. `stored` looks up a layout by its ID.
 ///
 /// # Errors
-/// What is wrong with it, in words.
+/// Returns a description of the problem if the data is malformed or a layout is missing.
 pub fn decode(
     bytes: &[u8],
     stored: impl Fn(LayoutId) -> Option<Arc<Layout>>,
@@ -215,7 +216,8 @@ mod tests {
         history.layouts().iter().find(|layout| layout.id() == id).cloned()
     }
 
-    /// One layout, and the same with a change that nobody has done anything for.
+    /// Returns a history with one layout, and the same history with a layout transition that has
+    /// not started.
     fn before_and_after() -> (History, History) {
         let first = samples::layout(&[1; 5], 1);
         let weightier =

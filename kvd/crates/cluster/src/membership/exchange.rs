@@ -1,8 +1,8 @@
-//! Agreeing on the layouts.
+//! Keeps the layout history consistent across nodes.
 //!
-//! Nobody leads. A new layout is stored by the node that makes it, pushed to every peer that is
-//! up, and pulled by the others: every message tells apart what its sender knows of the layouts, and
-//! whoever knows something else exchanges documents with that peer and joins them.
+//! There is no leader. The node that creates a layout persists it and pushes it to every peer that
+//! is up. The other nodes pull it: every message carries a digest of its sender's layout history,
+//! and a node that sees a different digest exchanges histories with that peer and merges them.
 
 use super::documents::{self, Heard};
 use super::witness;
@@ -22,31 +22,33 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// A peer takes and tells layouts within so long.
+/// Time limit for a layout exchange with one peer.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(3);
 
 const FACT_CLUSTER: &str = "cluster";
-/// What a node knew before several layouts could count at once.
+/// The metadata entry used by older versions, which had only one active layout.
 const FACT_LAYOUT: &str = "layout";
 const FACT_HISTORY: &str = "history";
 
-/// Each layout is stored once, however often what is done for it changes.
+/// Returns the name of the metadata entry for a layout. Each layout is stored once, separately from
+/// the frequently changing transition progress.
 fn layout_fact(id: LayoutId) -> String {
     format!("layout {id}")
 }
 
-/// So long a change waits for room among the layouts that count, and looks so often.
+/// Time limit and polling interval for a change that waits because there are too many active
+/// layouts.
 const ROOM_TIMEOUT: Duration = Duration::from_secs(5);
 const ROOM_PAUSE: Duration = Duration::from_millis(50);
 
-/// News for the others is gathered for so long.
+/// Delay before changes are pushed to peers, so that several are sent together.
 const TELL_AFTER: Duration = Duration::from_millis(20);
 
-/// Takes up the cluster this node was in when it stopped, if any.
+/// Restores the cluster state that this node had persisted when it stopped, if any.
 pub fn resume(node: &Arc<Node>) -> Result<(), String> {
     let fact = |name| node.store.fact(name).map_err(|error: StoreError| error.to_string());
     let Some(cluster) = fact(FACT_CLUSTER)? else { return Ok(()) };
-    let damaged = |error: String| format!("the stored layouts are damaged: {error}");
+    let damaged = |error: String| format!("the stored layout history is corrupt: {error}");
     let history = match (fact(FACT_HISTORY)?, fact(FACT_LAYOUT)?) {
         (Some(history), _) => {
             let stored = |id| {
@@ -60,15 +62,15 @@ pub fn resume(node: &Arc<Node>) -> Result<(), String> {
         }
         (None, None) => return Ok(()),
     };
-    let (id, secret) = cluster.split_at_checked(16).ok_or("the stored cluster is damaged")?;
-    let id = ClusterId::from_slice(id).ok_or("the stored cluster is damaged")?;
-    let secret = secret.try_into().map_err(|_| "the stored cluster is damaged")?;
+    let (id, secret) = cluster.split_at_checked(16).ok_or("the stored cluster identity is corrupt")?;
+    let id = ClusterId::from_slice(id).ok_or("the stored cluster identity is corrupt")?;
+    let secret = secret.try_into().map_err(|_| "the stored cluster identity is corrupt")?;
     let digest = documents::encode(&history).1;
     install(node, id, secret, (history, digest));
     Ok(())
 }
 
-/// Replaces the node's cluster. Members that stay where they are keep their links.
+/// Replaces the node's cluster snapshot. Members whose address is unchanged keep their links.
 fn install(node: &Node, id: ClusterId, secret: [u8; 16], (history, digest): (History, u64)) {
     let before = node.cluster().ok();
     let mut peers = BTreeMap::new();
@@ -93,7 +95,7 @@ fn install(node: &Node, id: ClusterId, secret: [u8; 16], (history, digest): (His
     before.filter(|peer| !stays(peer)).for_each(|peer| peer.retire());
 }
 
-/// Stores the cluster and its layouts, then installs them.
+/// Persists the cluster identity and its layouts, then installs them.
 pub(super) async fn settle(
     node: &Arc<Node>,
     id: ClusterId,
@@ -104,8 +106,9 @@ pub(super) async fn settle(
     cluster.extend(secret);
     let (encoded, digest) = documents::encode(&history);
     let before = node.cluster().ok();
-    // The layouts first, then what names them; the cluster before that, and once: what is known of
-    // layouts is not taken up without one, and it never changes.
+    // Persist the layouts before the history that refers to them. The cluster identity also
+    // precedes the history, which is ignored without it. The identity never changes, so it is
+    // written only once.
     for layout in history.layouts() {
         let name = layout_fact(layout.id());
         let there = node.store.fact(&name).map_err(|error| store_failure(&error))?;
@@ -119,8 +122,9 @@ pub(super) async fn settle(
     put_fact(node, FACT_HISTORY, encoded).await?;
     let stays: BTreeSet<LayoutId> = history.layouts().iter().map(|it| it.id()).collect();
     install(node, id, secret, (history, digest));
-    // After it is installed, whoever waits here being cut off or not: else the next to come would
-    // take for stored what is about to go. Nobody needs to wait for it.
+    // Delete obsolete layouts after installing, without awaiting, so that this happens even if the
+    // caller is cancelled. Otherwise the next change could assume that a layout about to be deleted
+    // is still stored.
     let before = before.iter().flat_map(|cluster| cluster.history.layouts());
     for gone in before.filter(|layout| !stays.contains(&layout.id())) {
         drop(node.store.put_fact(&layout_fact(gone.id()), Vec::new()));
@@ -133,15 +137,16 @@ async fn put_fact(node: &Node, name: &str, value: Vec<u8>) -> Result<(), Failure
     stored.map_err(|_| errors::storage_dropped())?.map_err(|error| store_failure(&error))
 }
 
-/// Joins what this node knows with what a peer does: both end with the same.
+/// Exchanges layout histories with a peer, so that both end up with the merged history.
 pub async fn exchange_layouts(node: &Arc<Node>, peer: &Peer) {
     let Ok(cluster) = node.cluster() else { return };
     if let Err(error) = push_layouts(node, &cluster, peer, clock::now() + EXCHANGE_TIMEOUT).await {
-        tracing::warn!(peer = cluster.name_of(peer.uid), why = error, "could not exchange layouts");
+        tracing::warn!(peer = cluster.name_of(peer.uid), why = error, "failed to exchange layouts");
     }
 }
 
-/// The same on the threads of nodes: others wait in line behind it, and not for those of clients.
+/// Runs [`exchange_layouts`] on the node runtime, so that other changes that queue behind it do not
+/// wait for the lower-priority client threads.
 async fn exchange_for_a_request(node: &Arc<Node>, peer: &Arc<Peer>) {
     let (this, peer) = (Arc::clone(node), Arc::clone(peer));
     let exchange = node.run(async move { exchange_layouts(&this, &peer).await });
@@ -154,7 +159,8 @@ async fn push_layouts(
     peer: &Peer,
     until: Instant,
 ) -> Result<(), String> {
-    // Twice at most: what it was thought to have and has not is told the second time.
+    // Two attempts suffice: the second includes any layouts that the peer was wrongly assumed to
+    // have.
     for _ in 0..2 {
         let history = documents::told(&cluster.history, &peer.layouts());
         let told = history.layouts.iter().chain(history.deltas.iter().map(|it| &it.delta));
@@ -165,7 +171,7 @@ async fn push_layouts(
             answer::Body::Layout(LayoutAnswer { history: Some(theirs), missing }) => {
                 (theirs, missing)
             }
-            _ => return Err("answered something else".into()),
+            _ => return Err("sent an unexpected response type".into()),
         };
         peer.has_layouts(documents::names(&theirs));
         if let Heard::All(theirs) = documents::heard(&theirs, |id| have(cluster, id))? {
@@ -175,20 +181,20 @@ async fn push_layouts(
             return Ok(());
         }
     }
-    Err("lacks layouts that it was told".into())
+    Err("still lacks layouts that were sent to it".into())
 }
 
 fn have(cluster: &Cluster, id: LayoutId) -> Option<Arc<Layout>> {
     cluster.history.layouts().iter().find(|layout| layout.id() == id).cloned()
 }
 
-/// A peer shows what it knows and asks for the same.
+/// Merges the history that a peer sent, and returns this node's history in response.
 pub async fn layout_shown(node: &Arc<Node>, shown: LayoutCall) -> Result<LayoutAnswer, Failure> {
     let (mut theirs, mut missing) = (BTreeSet::new(), Vec::new());
     if let Some(shown) = shown.history {
         let cluster = node.cluster()?;
         theirs = documents::names(&shown);
-        let malformed = |why| errors::argument("the layouts are malformed", why);
+        let malformed = |why| errors::argument("malformed layout history", why);
         match documents::heard(&shown, |id| have(&cluster, id)).map_err(malformed)? {
             Heard::All(shown) => learn(node, &shown).await?,
             Heard::Missing(ids) => missing = ids,
@@ -200,7 +206,7 @@ pub async fn layout_shown(node: &Arc<Node>, shown: LayoutCall) -> Result<LayoutA
 }
 
 async fn learn(node: &Arc<Node>, theirs: &History) -> Result<(), Failure> {
-    // Most that is told is known: nobody need wait in line for that.
+    // Most exchanges contain nothing new, so check before taking the lock.
     let cluster = node.cluster()?;
     if cluster.history.join(theirs).is_ok_and(|joined| joined == *cluster.history) {
         return Ok(());
@@ -223,24 +229,25 @@ pub(super) async fn learn_locked(
     replace(node, cluster, joined).await
 }
 
-/// Puts what is now known in the place of what was.
+/// Persists and installs `next` in place of the current history, and schedules a push to the peers.
 async fn replace(node: &Arc<Node>, cluster: &Cluster, next: History) -> Result<(), Failure> {
     let (before, depth) = (cluster.layout.id(), next.head().depth());
     let (was_settled, is_settled) = (cluster.history.is_settled(), next.is_settled());
     let is_new = next.head().id() != before;
     settle(node, cluster.id, cluster.secret, next).await?;
     if is_new {
-        node.events.add(Level::Ok, format!("ring {depth}"));
+        node.events.add(Level::Ok, format!("layout changed to ring {depth}"));
     }
     if !was_settled && is_settled {
-        node.events.add(Level::Ok, format!("ring {depth} is settled: nothing is left to move"));
+        node.events.add(Level::Ok, format!("ring {depth} is settled: rebalancing is complete"));
     }
     node.layouts.untold.notify_one();
     Ok(())
 }
 
-/// Changes what this node knows, on its disk too, and has the others told. `grow` is given what is
-/// known; `None`: nothing is to change. Says whether anything did.
+/// Updates and persists the layout history, and schedules a push to the peers. `update` receives
+/// the current history and returns `None` to leave it unchanged. Returns whether the history
+/// changed.
 pub async fn grow(
     node: &Arc<Node>,
     grow: impl FnOnce(&History) -> Result<Option<History>, Failure>,
@@ -256,7 +263,8 @@ pub async fn grow(
     }
 }
 
-/// Tells every peer that is up what this node knows, and returns once they know it.
+/// Pushes the layout history to every usable peer whose digest differs, and waits for the pushes to
+/// finish.
 pub async fn tell_all(node: &Arc<Node>) {
     let Ok(cluster) = node.cluster() else { return };
     let until = clock::now() + EXCHANGE_TIMEOUT;
@@ -267,14 +275,14 @@ pub async fn tell_all(node: &Arc<Node>) {
             tracing::warn!(
                 peer = cluster.name_of(peer.uid),
                 why,
-                "could not be shown the new layout"
+                "failed to send the new layout to peer"
             );
         }
     });
     futures_util::future::join_all(pushes).await;
 }
 
-/// Tells the others whatever changes here, as long as the node runs.
+/// Pushes local history changes to the peers until the node stops.
 pub async fn keep_telling(node: Arc<Node>) {
     loop {
         node.layouts.untold.notified().await;
@@ -283,8 +291,8 @@ pub async fn keep_telling(node: Arc<Node>) {
     }
 }
 
-/// Has this node know what a peer does of the layouts, which said that it knows more. Once in a
-/// while it is this node that knows more: then the peer does after this.
+/// Exchanges layouts with a peer that reported a newer layout. If this node turns out to have the
+/// newer one, the peer catches up instead.
 pub async fn catch_up(node: &Arc<Node>, cluster: &Cluster, with: Option<Uid>) {
     match with.and_then(|uid| cluster.peers.get(&uid)) {
         Some(peer) => exchange_for_a_request(node, peer).await,
@@ -292,7 +300,8 @@ pub async fn catch_up(node: &Arc<Node>, cluster: &Cluster, with: Option<Uid>) {
     }
 }
 
-/// Has this node know a layout that a peer named, if the peer tells it. Says whether it does.
+/// Fetches a layout from the peer that referred to it, unless it is already known. Returns whether
+/// this node now knows it.
 pub async fn learn_of(node: &Arc<Node>, peer: Uid, layout: LayoutId) -> bool {
     let knows = |node: &Node| node.cluster().is_ok_and(|cluster| cluster.history.knows(layout));
     if !knows(node)
@@ -304,14 +313,15 @@ pub async fn learn_of(node: &Arc<Node>, peer: Uid, layout: LayoutId) -> bool {
     knows(node)
 }
 
-/// Makes a child of the newest layout, and returns once every peer that is up knows it. `make` is
-/// given what is known, and gives the child.
+/// Commits a child of the newest layout and pushes it to every peer that is up before returning.
+/// `make` builds the child from the current history.
 pub async fn commit(
     node: &Arc<Node>,
     make: impl FnOnce(&History) -> Result<Layout, Failure>,
 ) -> Result<LayoutId, Failure> {
     let mut id = LayoutId(0);
-    // Most are settled within a second: whoever makes many waits for that, not for an error.
+    // Most transitions finish within a second, so wait briefly instead of failing a rapid series of
+    // changes.
     let until = clock::now() + ROOM_TIMEOUT;
     while node.cluster()?.history.layouts().len() >= OPEN_MAX && clock::now() < until {
         tokio::time::sleep(ROOM_PAUSE).await;
@@ -323,7 +333,7 @@ pub async fn commit(
             HistoryError::Layout(error) => errors::layout_refused(error),
             _ => errors::plan_refused(
                 error.to_string(),
-                "wait until one of them is done\nkvctl ops list",
+                "wait for a running operation to finish\nkvctl ops list",
             ),
         })?;
         Ok(Some(next))

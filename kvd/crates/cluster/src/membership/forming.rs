@@ -1,4 +1,4 @@
-//! Making a cluster of blank nodes, and being given one.
+//! Cluster formation: creating a cluster from blank nodes, and joining one by invitation.
 
 use super::documents::{self, Heard};
 use super::exchange::{learn_locked, settle};
@@ -22,13 +22,13 @@ use std::sync::Arc;
 use std::time::Duration;
 use tonic::transport::Channel;
 
-/// A blank node is asked, and given its cluster, within so long.
+/// Time limit for identifying or inviting a blank node.
 const INVITE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long making a cluster waits for its nodes to reach each other.
+/// Time that cluster creation waits for links to all members.
 const MEET_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Makes a cluster of blank nodes, this one among them.
+/// Creates a cluster from blank nodes, which must include this node.
 pub async fn init(node: &Arc<Node>, request: InitClusterRequest) -> Result<(), Failure> {
     let changing = node.layouts.changing.lock().await;
     if let Ok(cluster) = node.cluster() {
@@ -40,8 +40,8 @@ pub async fn init(node: &Arc<Node>, request: InitClusterRequest) -> Result<(), F
     let level = members.iter().map(|it| it.level).fold(node.features.supported, Ord::min);
     let members: Vec<Member> = members.into_iter().map(|it| it.member).collect();
     if !members.iter().any(|member| member.uid == node.uid) {
-        let why = format!("ask one of them, or add this node, {}", node.address);
-        return Err(errors::argument("the node that is asked is not among the members", why));
+        let why = format!("send the request to one of the listed members, or add this node ({}) to the list", node.address);
+        return Err(errors::argument("the node that received the request is not in the member list", why));
     }
     let default = default_keyspace(request.default_keyspace, members.len())?;
     let layout =
@@ -51,9 +51,9 @@ pub async fn init(node: &Arc<Node>, request: InitClusterRequest) -> Result<(), F
     levels::initialize(node, level).await?;
     settle(node, id, secret, History::new(layout)).await?;
     let cluster = node.cluster()?;
-    node.events.add(Level::Ok, format!("cluster {} made, id {id}", request.name));
+    node.events.add(Level::Ok, format!("created cluster {}, id {id}", request.name));
     drop(changing);
-    // Each link finds its peer blank, and invites it.
+    // Each link will find that its peer is blank and invite it.
     wait_until_met(&cluster).await
 }
 
@@ -68,23 +68,23 @@ async fn wait_until_met(cluster: &Cluster) -> Result<(), Failure> {
             let mut failure = errors::node_unreachable(&name, &absent.health().why);
             failure.outcome = Outcome::Applied.into();
             failure.state =
-                format!("the cluster is made; {name} is given it as soon as it answers");
+                format!("the cluster was created; {name} will join as soon as it is reachable");
             return Err(failure);
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
-/// Bytes of a node's disk, and of those, used; no bytes: not known.
+/// The total and used bytes of a node's disk. A total of zero means that they are unknown.
 pub type Disk = (u64, u64);
 
 /// A blank node that is to become a member.
 pub struct Candidate {
-    /// Its entry in the layout.
+    /// The node's entry in the layout.
     pub member: Member,
-    /// Its disk.
+    /// The node's disk size and usage.
     pub disk: Disk,
-    /// The highest protocol level it supports.
+    /// The highest protocol level that the node supports.
     pub level: feature::Level,
 }
 
@@ -99,7 +99,7 @@ pub async fn identify_all(node: &Node, members: &[NewMember]) -> Result<Vec<Cand
             return Err(errors::cluster_exists(format!("{who} already belongs to a cluster")));
         }
         let uid =
-            Uid::from_slice(&identity.uid).ok_or_else(|| errors::internal("a uid has 16 bytes"))?;
+            Uid::from_slice(&identity.uid).ok_or_else(|| errors::internal("invalid node UID: expected 16 bytes"))?;
         let (total, free) = (identity.disk_total_bytes, identity.disk_free_bytes);
         let zone = if member.zone.is_empty() { "default".into() } else { member.zone.clone() };
         let (name, address) = (member.name.clone(), member.address.clone());
@@ -139,7 +139,7 @@ async fn identify(node: &Node, address: &str) -> Result<IdentifyReply, String> {
     Ok(reply.map_err(|status| status.message().to_owned())?.into_inner())
 }
 
-/// Gives a blank member the cluster; says why it could not.
+/// Invites a blank member into the cluster. Returns the reason on failure.
 pub async fn invite(node: &Arc<Node>, peer: &Peer) -> Result<(), String> {
     let cluster = node.cluster().map_err(|blank| blank.what)?;
     let request = AdoptRequest {
@@ -156,7 +156,8 @@ pub async fn invite(node: &Arc<Node>, peer: &Peer) -> Result<(), String> {
         Some(detail) if detail.code() == ErrorCode::Stranger => {
             let (name, address) = (cluster.name_of(peer.uid), &peer.address);
             format!(
-                "a blank kvd runs at {address}: the data of {name} is gone; try kvctl nodes replace {name} --dead --with {name}-new={address}"
+                "the node at {address} is blank, so the data of {name} has been lost; try kvctl \
+                 nodes replace {name} --dead --with {name}-new={address}"
             )
         }
         _ => status.message().to_owned(),
@@ -164,21 +165,21 @@ pub async fn invite(node: &Arc<Node>, peer: &Peer) -> Result<(), String> {
     Ok(())
 }
 
-/// Takes the cluster another node gives this blank one.
+/// Handles an invitation, which makes this blank node a member of the sender's cluster.
 pub async fn adopt(node: &Arc<Node>, request: AdoptRequest) -> Result<(), Failure> {
-    let malformed = |what| errors::argument("the invitation is malformed", what);
+    let malformed = |what| errors::argument("malformed cluster invitation", what);
     let id =
-        ClusterId::from_slice(&request.cluster_id).ok_or_else(|| malformed("its cluster id"))?;
-    let secret = request.secret[..].try_into().map_err(|_| malformed("its secret"))?;
-    let history = request.history.ok_or_else(|| malformed("its layouts"))?;
+        ClusterId::from_slice(&request.cluster_id).ok_or_else(|| malformed("invalid cluster ID"))?;
+    let secret = request.secret[..].try_into().map_err(|_| malformed("invalid cluster secret"))?;
+    let history = request.history.ok_or_else(|| malformed("missing layout history"))?;
     let history = match documents::heard(&history, |_| None) {
         Ok(Heard::All(history)) => history,
-        Ok(Heard::Missing(_)) => return Err(malformed("its layouts")),
-        Err(why) => return Err(errors::argument("the invitation is malformed", why)),
+        Ok(Heard::Missing(_)) => return Err(malformed("incomplete layout history")),
+        Err(why) => return Err(errors::argument("malformed cluster invitation", why)),
     };
     let is_member = history.members().iter().any(|member| member.uid == node.uid);
     if request.expected_uid[..] != node.uid.to_bytes() || !is_member {
-        return Err(errors::stranger("the invitation is for another node"));
+        return Err(errors::stranger("the invitation is addressed to another node"));
     }
     let _changing = node.layouts.changing.lock().await;
     if let Ok(cluster) = node.cluster() {

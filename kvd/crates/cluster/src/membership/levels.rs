@@ -17,12 +17,12 @@ use proto::v1::{self, Beat, Stamp, answer, call};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The minimum interval between two rounds, and so between two exchanges.
+/// The minimum interval between two rounds, and therefore between two exchanges.
 const ROUND_INTERVAL: Duration = Duration::from_millis(250);
 
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Longer versions and commits are truncated.
+/// Maximum length of a version or commit string. Longer ones are truncated.
 const BUILD_CHARS_MAX: usize = 64;
 
 /// Loads the persisted announcements of the current members.
@@ -56,7 +56,8 @@ pub async fn run(node: Arc<Node>) {
     }
 }
 
-/// Returns whether another round is needed even if nothing changes.
+/// Runs one round of exchange and activation. Returns whether another round is needed even if
+/// nothing changes.
 async fn round(node: &Arc<Node>, cluster: &Cluster) -> bool {
     let features = &node.features;
     let own = Announcement {
@@ -153,14 +154,15 @@ pub fn on_heartbeat(node: &Node, peer: &Peer, start: u64, beat: &Beat) {
     }
 }
 
-/// Must succeed before any part of a peer's message is processed. Rejects the message if either side
-/// is below the other's active level, and otherwise persists the sender's active level, because the
-/// message may hold data of that level.
+/// Checks the protocol levels of a peer's message, and must succeed before any part of it is
+/// processed. Rejects the message if either side is below the other's active level. Otherwise
+/// persists the sender's active level, because the message may hold data of that level.
 pub async fn check_message(node: &Arc<Node>, from: Uid, stamp: &Stamp) -> Result<(), Failure> {
     let (features, ours) = (&node.features, node.features.active());
     let level = Level::from_wire(stamp.protocol_level);
     if let Err(refused) = require_admitted(|| node.name_of(from), level, ours) {
-        // Its heartbeats are rejected too, so this is how operators learn its level.
+        // The peer's heartbeats are rejected too, so this is the only way for operators to learn
+        // its level.
         let start = stamp.start.as_ref().map_or(0, |start| start.count);
         let (version, commit) = Default::default();
         record(node, from, Announcement { start, level, version, commit });
@@ -228,7 +230,8 @@ fn merge(node: &Node, theirs: &v1::Announcements) {
     }
 }
 
-/// Does not wait for the disk: an announcement lost in a crash can only delay activation.
+/// Records an announcement without waiting for the disk, because losing one in a crash can only
+/// delay activation.
 fn record(node: &Node, member: Uid, announcement: Announcement) {
     node.features.record(member, announcement, |it| {
         drop(node.store.put_fact(&fact_name(member), to_wire(member, it).encode_to_vec()));

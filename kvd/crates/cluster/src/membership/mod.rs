@@ -1,15 +1,15 @@
-//! Who belongs to the cluster: nobody leads, and every node learns it from every other.
+//! Cluster membership. There is no leader: every node learns the membership from its peers.
 //!
-//! | file | what |
+//! | Module | Contents |
 //! |---|---|
-//! | `forming` | making a cluster of blank nodes, and being given one |
-//! | `exchange` | agreeing on the layouts |
-//! | `documents` | what is known of the layouts, as it is stored and told |
-//! | `witness` | what members remember of each other's starts |
-//! | `levels` | spreading and activating protocol levels |
-//! | `detector` | who is up: gossip |
-//! | `addresses` | at which addresses members are |
-//! | `own_address` | a node that has moved tells the others |
+//! | `forming` | Creating a cluster from blank nodes, and joining one |
+//! | `exchange` | Exchanging and merging layouts |
+//! | `documents` | The wire and storage encoding of the layout history |
+//! | `witness` | Tracking peers' starts to detect data loss |
+//! | `levels` | Spreading and activating protocol levels |
+//! | `detector` | Gossip-based failure detection |
+//! | `addresses` | Resolving the IP addresses of members |
+//! | `own_address` | Updating the layout when this node's address changes |
 
 pub mod addresses;
 pub mod detector;

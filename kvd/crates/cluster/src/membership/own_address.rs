@@ -1,7 +1,7 @@
-//! A node that is started somewhere else tells the others where, by itself.
+//! Updates the layout automatically when a node restarts at a different address.
 //!
-//! It remembers where it has been. If the others look for it at one of those places, it has moved;
-//! a host name, or another address that an operator gave it, is left as it is.
+//! The node persists its previous addresses. If the layout lists one of them, the node has moved. A
+//! host name, or any other address that an operator assigned, is left unchanged.
 
 use super::exchange;
 use crate::node::{Cluster, Node};
@@ -15,19 +15,19 @@ use std::time::Duration;
 
 const FACT_PLACES: &str = "places";
 
-/// The last places that are remembered; the oldest go.
+/// Maximum number of previous addresses kept. The oldest are dropped first.
 const PLACES_MAX: usize = 16;
 
-/// So often it is looked where the others look for it.
+/// Interval between comparisons of this node's address with the one in the layout.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
-/// After a try to tell them that failed.
+/// Delay before retrying a failed address update.
 const AGAIN_AFTER: Duration = Duration::from_secs(5);
 
-/// Where a node has been, as it is stored.
+/// The persisted list of addresses that this node has used.
 #[derive(Clone, PartialEq, Message)]
 struct Places {
-    /// The last one last.
+    /// The addresses, oldest first.
     #[prost(string, repeated, tag = "1")]
     all: Vec<String>,
 }
@@ -41,13 +41,14 @@ impl Places {
         self
     }
 
-    /// Whether the others look for a node, which is at `own`, where it was.
+    /// Returns whether the layout's `listed` address is a previous address of the node that is now
+    /// at `own`.
     fn were(&self, own: &str, listed: &str) -> bool {
         own != listed && self.all.iter().any(|place| place == listed)
     }
 }
 
-/// Sees that the others know where this node is, as long as it runs.
+/// Keeps this node's address in the layout up to date until the node stops.
 pub async fn run(node: Arc<Node>) {
     let Ok(stored) = node.store.fact(FACT_PLACES) else { return };
     let before = stored.and_then(|bytes| Places::decode(&bytes[..]).ok()).unwrap_or_default();
@@ -55,7 +56,7 @@ pub async fn run(node: Arc<Node>) {
     if places != before {
         let stored = node.store.put_fact(FACT_PLACES, places.encode_to_vec()).await;
         if !matches!(stored, Ok(Ok(()))) {
-            return; // a store that fails stops the node
+            return; // a storage failure stops the node
         }
     }
     loop {
@@ -68,7 +69,7 @@ pub async fn run(node: Arc<Node>) {
         if let Err(why) = tell(&node, member).await {
             tracing::warn!(
                 why,
-                "this node runs at {}, the others look for it at {}, and that could not be changed",
+                "failed to update this node's address to {}; the layout still lists {}",
                 node.address,
                 member.address,
             );
@@ -77,7 +78,8 @@ pub async fn run(node: Arc<Node>) {
     }
 }
 
-/// It may be that the others have been told meanwhile.
+/// Returns whether this node's layouts match those of a connected peer, or it has no peers.
+/// Otherwise the address may already have been updated in a layout that this node has not seen.
 fn knows_what_another_does(cluster: &Cluster) -> bool {
     let same = |history: u64| history == cluster.digest;
     let mut peers = cluster.peers.values();
@@ -98,7 +100,7 @@ async fn tell(node: &Arc<Node>, listed: &Member) -> Result<(), String> {
     let made = exchange::commit(node, |history| {
         let head = history.head();
         let now = head.member(node.uid).filter(|member| member.address == listed.address);
-        let member = now.ok_or_else(|| errors::plan_stale("it was given another address"))?.clone();
+        let member = now.ok_or_else(|| errors::plan_stale("the node's address was changed concurrently"))?.clone();
         let moved = Member { address: to.clone(), ..member };
         let child = head.changed(&[Change::Set(moved)], note, None);
         child.map_err(|error| errors::layout_refused(&error))
@@ -119,8 +121,8 @@ mod tests {
             places = places.with(&format!("10.0.0.{at}:7400"));
         }
         assert!(places.were("10.0.0.16:7400", "10.0.0.3:7400"));
-        assert!(!places.were("10.0.0.3:7400", "10.0.0.3:7400"), "it came back");
-        assert!(!places.were("10.0.0.16:7400", "db1.example:7400"), "an operator's word");
-        assert!(!places.were("10.0.0.16:7400", "10.0.0.0:7400"), "forgotten");
+        assert!(!places.were("10.0.0.3:7400", "10.0.0.3:7400"), "the node returned to its listed address");
+        assert!(!places.were("10.0.0.16:7400", "db1.example:7400"), "an address set by an operator is kept");
+        assert!(!places.were("10.0.0.16:7400", "10.0.0.0:7400"), "the oldest address was evicted");
     }
 }

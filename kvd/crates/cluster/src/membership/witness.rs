@@ -1,4 +1,5 @@
-//! The members of a cluster as witnesses of each other's starts: drives `kvd_core::membership::start`.
+//! Members act as witnesses of each other's starts, which detects a node restored from an older
+//! copy of its data. Drives `kvd_core::membership::start`.
 
 use crate::node::peer::Peer;
 use crate::node::{Cluster, Node};
@@ -11,21 +12,22 @@ use proto::v1::Level;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// So long after its start a node may take up its last incarnation again. Later it has named many
-/// writes under a new one already, and each of their keys would change its actor twice.
+/// Time after startup within which a node may resume its previous incarnation. After that, it has
+/// already coordinated many writes under the new one, and each of those keys would change its actor
+/// twice.
 const RESUME_WITHIN: Duration = Duration::from_secs(30);
 
 fn fact_name(of: Uid) -> String {
     format!("start/{of}")
 }
 
-/// The newest start this node remembers of a member.
+/// Loads the latest persisted start of a member.
 pub fn remembered(node: &Node, of: Uid) -> Option<Remembered> {
-    let fact = node.store.fact(&fact_name(of)).ok()??; // a store that fails stops the node
+    let fact = node.store.fact(&fact_name(of)).ok()??; // a storage failure stops the node
     let (count, rest) = fact.split_at_checked(8)?;
     let (incarnation, position) = rest.split_at_checked(16)?;
     let count = u64::from_be_bytes(count.try_into().ok()?);
-    // An older kvd remembered no position.
+    // Older versions did not store the WAL position.
     let position = position.try_into().map_or(0, u64::from_be_bytes);
     Some(Remembered { count, incarnation: Incarnation::from_slice(incarnation)?, position })
 }
@@ -39,8 +41,8 @@ async fn remember(node: &Node, of: Uid, it: Remembered) -> Result<(), Failure> {
     stored.map_err(|error| store_failure(&error))
 }
 
-/// The link to `peer` broke: how far its log had got is brought to this node's disk. Not with every
-/// beat, which would cost a sync each.
+/// Persists the last WAL position that `peer` reported. This is called when its link fails rather
+/// than on every heartbeat, which would cost a sync each time.
 pub async fn remember_position(node: &Node, peer: &Peer) {
     let mut newest = peer.start.lock().await;
     let Some(before) = *newest else { return };
@@ -52,8 +54,9 @@ pub async fn remember_position(node: &Node, peer: &Peer) {
     }
 }
 
-/// Judges the start that `peer` tells, as the first thing on its link. One that is newer is on this
-/// node's disk before it is answered: forgotten by a kill -9, it could not be witnessed.
+/// Checks the start that `peer` reports in the first message on its link. A newer start is
+/// persisted before responding, because this node could not witness a start that it lost in a
+/// crash.
 pub async fn hear(
     node: &Arc<Node>,
     cluster: &Cluster,
@@ -74,7 +77,8 @@ pub async fn hear(
         Verdict::Forgotten(count) => {
             let name = cluster.name_of(peer.uid);
             let what = format!(
-                "{name} runs on an older copy of its data directory: it tells start {}, start {count} was seen",
+                "{name} is running on an older copy of its data directory: it reports start {}, \
+                 but start {count} was already seen",
                 told.count
             );
             node.events.add(Level::Degraded, what);
@@ -82,7 +86,8 @@ pub async fn hear(
         Verdict::ForgottenData => {
             let name = cluster.name_of(peer.uid);
             let what = format!(
-                "{name} has lost writes that were on its disk: start {} begins before what it had told",
+                "{name} has lost writes that were on its disk: start {} recovered less of the \
+                 WAL than the node had previously reported",
                 told.count
             );
             node.events.add(Level::Degraded, what);
@@ -91,33 +96,34 @@ pub async fn hear(
     Ok(verdict)
 }
 
-/// Whether this is the start of `peer` that is remembered. A link for bulk tells nothing new: it is
-/// made where the one for requests has been answered.
+/// Returns whether `reported` is the known start of `peer`. A bulk link never reports a new start,
+/// because it is opened only after the request link is established.
 pub fn knows(peer: &Peer, told: Start) -> bool {
     judge(peer.seen(), told) == Verdict::Known
 }
 
-/// A peer has answered, and so has seen no later start of this node. Once all have, the node goes
-/// on in the incarnation of its last start, if that one ended cleanly.
+/// Handles a peer's confirmation that it has seen no later start of this node. Once all peers have
+/// confirmed, the node resumes its previous incarnation, provided that it shut down cleanly.
 pub fn confirmed(node: &Node) {
     let Ok(cluster) = node.cluster() else { return };
     let in_time = node.started.elapsed() < RESUME_WITHIN;
     let all = cluster.peers.values().all(|peer| peer.has_confirmed());
-    // Alone, there is no witness.
+    // A single-node cluster has no witness.
     if !in_time || !all || cluster.peers.is_empty() {
         return;
     }
     if let Some(incarnation) = node.identity.directory().resume() {
         node.store.live_as(incarnation);
-        tracing::info!(%incarnation, "every member confirms the last start: its incarnation goes on");
+        tracing::info!(%incarnation, "all members confirmed the last start; resuming the previous incarnation");
     }
 }
 
-/// A peer has seen `later` starts of this node: its directory was put back from an older copy.
+/// Handles a peer's report that it has seen start number `later` of this node, which means that the
+/// data directory was restored from an older copy.
 pub async fn forgot(node: &Arc<Node>, who: &str, later: u64) {
     let told = node.identity.start().count;
     if told > later {
-        return; // said on a link made before the node went beyond it
+        return; // a stale report from a link opened before the start count was raised
     }
     let this = Arc::clone(node);
     let begun = blocking::spawn(move || {
@@ -133,16 +139,19 @@ pub async fn forgot(node: &Arc<Node>, who: &str, later: u64) {
         Ok(Ok(())) => node.events.add(
             Level::Critical,
             format!(
-                "this data directory is an older copy: {who} saw start {later} of this node, this is start {told}; another incarnation begins, and gets do not count this node until it is level"
+                "this data directory is an older copy: {who} has seen start {later} of this \
+                 node, but this is start {told}; starting a new incarnation, and excluding this \
+                 node from read quorums until it is in sync"
             ),
         ),
-        Ok(Err(error)) => tracing::error!(%error, "cannot begin another incarnation"),
-        Err(_) => {} // the node stops
+        Ok(Err(error)) => tracing::error!(%error, "failed to start a new incarnation"),
+        Err(_) => {} // the node is shutting down
     }
 }
 
-/// A peer was told of more than this start found of the log: the directory was put back from a copy
-/// made while the node ran, or the end of its log is gone.
+/// Handles a peer's report that this node once had more of the WAL than it recovered. Either the
+/// data directory was restored from a copy taken while the node was running, or the end of the WAL
+/// was lost.
 pub async fn forgot_data(node: &Arc<Node>, who: &str) {
     let this = Arc::clone(node);
     let noted = blocking::spawn(move || {
@@ -158,10 +167,12 @@ pub async fn forgot_data(node: &Arc<Node>, who: &str) {
         Ok(Ok(true)) => node.events.add(
             Level::Critical,
             format!(
-                "this node lost writes that were on its disk: {who} was told of more than is left. Is this a copy made while the node ran? Gets do not count this node until it is level"
+                "this node lost writes that were on its disk: {who} has seen a later WAL \
+                 position than was recovered. The data directory may be a copy taken while the \
+                 node was running. This node is excluded from read quorums until it is in sync"
             ),
         ),
-        Ok(Ok(false)) | Err(_) => {} // it is known, or the node stops
-        Ok(Err(error)) => tracing::error!(%error, "cannot remember that data was lost"),
+        Ok(Ok(false)) | Err(_) => {} // already recorded, or the node is shutting down
+        Ok(Err(error)) => tracing::error!(%error, "failed to persist the data-loss flag"),
     }
 }

@@ -1,4 +1,5 @@
-//! The cluster as a node knows it: one immutable snapshot for every reader, replaced whole.
+//! A node's view of the cluster: an immutable snapshot that all readers share and that is replaced
+//! atomically.
 
 use super::peer::Peer;
 use arc_swap::ArcSwapOption;
@@ -12,41 +13,42 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use tokio::sync::{Notify, watch};
 
-/// A node's cluster at one moment.
+/// An immutable snapshot of the cluster as one node sees it.
 pub struct Cluster {
-    /// Its id.
+    /// The cluster ID.
     pub id: ClusterId,
-    /// Its secret, and the id: what contexts are sealed with.
+    /// Authenticates causal contexts with the cluster ID and secret.
     pub sealer: Sealer,
-    /// The secret itself, for nodes that are given the cluster.
+    /// The cluster secret, which is sent to nodes that join.
     pub secret: [u8; 16],
-    /// The facts of the cluster: the newest layout.
+    /// The newest layout.
     pub layout: Arc<Layout>,
-    /// All layouts that count, and how far the nodes have come with them.
+    /// All active layouts, and each node's progress in the transitions between them.
     pub history: Arc<History>,
-    /// Tells apart what nodes know of them.
+    /// A digest of `history`, used to detect when two nodes' histories differ.
     pub digest: u64,
-    /// Every other node that has a part: those that join and leave too.
+    /// All other nodes in any active layout, including those that are joining or leaving.
     pub peers: BTreeMap<Uid, Arc<Peer>>,
 }
 
-/// What a write knows of the layouts.
+/// The layouts that a write's coordinator knew about when it chose the replicas.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Known {
-    /// The newest.
+    /// The ID of the newest layout.
     pub newest: LayoutId,
-    /// The layouts that began the sets of replicas it goes to; none while nothing moves.
+    /// The layouts that introduced the replica sets that the write is sent to. Empty unless a
+    /// layout transition is in progress.
     pub sets: Arc<[LayoutId]>,
 }
 
 impl Cluster {
-    /// The keyspace of a name that a client gave; none means `default`.
+    /// Looks up a keyspace by the name in a client request. An empty name means `default`.
     pub fn keyspace(&self, name: &str) -> Result<&Keyspace, Failure> {
         let name = if name.is_empty() { "default" } else { name };
         self.layout.keyspace(name).ok_or_else(|| errors::keyspace_unknown(name, &self.layout))
     }
 
-    /// The name of a member; the uid of anyone else.
+    /// Returns the name of a current or removed member, or the UID of an unknown node.
     pub fn name_of(&self, uid: Uid) -> String {
         let named = |layout: &Arc<Layout>| {
             let removed = || layout.removed().get(&uid).map(|removed| removed.name.clone());
@@ -56,31 +58,32 @@ impl Cluster {
         name.unwrap_or_else(|| uid.to_string())
     }
 
-    /// The names of members, in the order given.
+    /// Returns the names of the given members, in the same order.
     pub fn names_of<'a>(&self, uids: impl IntoIterator<Item = &'a Uid>) -> Vec<String> {
         uids.into_iter().map(|uid| self.name_of(*uid)).collect()
     }
 
-    /// Whether a member can be sent requests: this node always.
+    /// Returns whether requests can be sent to a member. This is always true for the local node.
     pub fn is_usable(&self, uid: Uid) -> bool {
         self.peers.get(&uid).is_none_or(|peer| peer.is_usable())
     }
 
-    /// Whether a coordinator that knows `known` knows every replica of a key that is known here.
+    /// Determines whether a coordinator with the layouts in `known` knows every replica of `key`
+    /// that this node knows.
     pub fn covers(&self, key: &Key, known: &Known) -> Coverage {
         self.history.covers((known.newest, &known.sets), key.keyspace(), key.token())
     }
 }
 
-/// The snapshot in force, and who has to hear when it changes.
+/// Holds the current cluster snapshot and notifies subscribers when it changes.
 pub struct Layouts {
     cluster: ArcSwapOption<Cluster>,
     changes: watch::Sender<()>,
-    /// Held while the cluster or its layout is replaced, so that two changes do not cross.
+    /// A lock that serializes changes to the cluster and its layouts.
     pub changing: tokio::sync::Mutex<()>,
-    /// Notified when there is something that the others do not know.
+    /// Notified when the history has changes that have not been pushed to the peers.
     pub untold: Notify,
-    /// Peers that say this node was removed.
+    /// The peers that report that this node was removed.
     removed_by: Mutex<BTreeSet<Uid>>,
 }
 
@@ -97,23 +100,24 @@ impl Default for Layouts {
 }
 
 impl Layouts {
-    /// The cluster; none: the node is blank.
+    /// Returns the current snapshot, or `None` if the node is blank.
     pub fn cluster(&self) -> Option<Arc<Cluster>> {
         self.cluster.load_full()
     }
 
-    /// Puts another snapshot in force.
+    /// Replaces the current snapshot and notifies subscribers.
     pub fn install(&self, cluster: Arc<Cluster>) {
         self.cluster.store(Some(cluster));
         self.changes.send_replace(());
     }
 
-    /// Changes whenever another snapshot is in force, or a peer has said that this node was removed.
+    /// Returns a receiver that is notified when the snapshot is replaced or a peer reports that
+    /// this node was removed.
     pub fn changes(&self) -> watch::Receiver<()> {
         self.changes.subscribe()
     }
 
-    /// A peer says that this node was removed, or takes it for a member, whatever it said before.
+    /// Records whether `peer` currently reports this node as removed.
     pub fn was_removed_by(&self, peer: Uid, removed: bool) {
         let mut removed_by = self.removed_by.lock().unwrap_or_else(PoisonError::into_inner);
         match removed {
@@ -125,7 +129,7 @@ impl Layouts {
         }
     }
 
-    /// Who says so.
+    /// Returns the peers that report that this node was removed.
     pub fn removed_by(&self) -> BTreeSet<Uid> {
         self.removed_by.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }

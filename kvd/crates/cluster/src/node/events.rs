@@ -5,20 +5,21 @@ use proto::v1::{Event, Level};
 use std::collections::VecDeque;
 use std::sync::Mutex;
 
-/// Events concern every subsystem, so a filter for this crate must not hide them.
+/// The log target for events. Events concern every subsystem, so a filter for this crate must not
+/// hide them.
 const LOG_TARGET: &str = "kvd::telemetry";
 
 /// The maximum number of events that a node keeps. The oldest event is dropped first.
 const EVENTS_MAX: usize = 1024;
 
-/// What happened lately, as this node saw it.
+/// A bounded log of the recent events that this node observed.
 #[derive(Debug, Default)]
 pub struct Events {
     kept: Mutex<VecDeque<Event>>,
 }
 
 impl Events {
-    /// Remembers, and logs, one more.
+    /// Appends an event and writes it to the server log.
     pub fn add(&self, level: Level, text: String) {
         match level {
             Level::Critical | Level::Degraded => tracing::warn!(target: LOG_TARGET, "{text}"),
@@ -32,7 +33,7 @@ impl Events {
         kept.push_back(Event { seq, at_ms: clock::now_ms(), level: level.into(), text });
     }
 
-    /// Those after `seq`, oldest first.
+    /// Returns the events after sequence number `seq`, oldest first.
     pub fn since(&self, seq: u64) -> Vec<Event> {
         let kept = self.kept.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         kept.iter().filter(|event| event.seq > seq).cloned().collect()

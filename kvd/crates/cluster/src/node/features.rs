@@ -1,5 +1,5 @@
 //! The protocol levels that a node knows of: its own, its peers', and the cluster's active level.
-//! `members::levels` keeps them current.
+//! `membership::levels` keeps them current.
 
 use super::cluster::Cluster;
 use kvd_core::id::Uid;
@@ -24,7 +24,8 @@ pub struct Features {
     /// Notified when an announcement changes or a peer's digest differs.
     pub changed: Notify,
     active: AtomicU32,
-    /// Cached from `known` for the request path and for heartbeats.
+    /// The lowest level among the members. This and `digest` are cached from `known` for the
+    /// request path and for heartbeats.
     lowest: AtomicU32,
     digest: AtomicU64,
     known: Mutex<Announcements>,
@@ -32,7 +33,7 @@ pub struct Features {
 }
 
 impl Features {
-    /// The state of a node whose data directory is at level `active`.
+    /// Creates the state for a node whose data directory is at level `active`.
     pub fn new(supported: Level, active: Level) -> Self {
         Self {
             supported,
@@ -45,7 +46,7 @@ impl Features {
         }
     }
 
-    /// The cluster's active level, as persisted on this node.
+    /// Returns the cluster's active level, as persisted on this node.
     pub fn active(&self) -> Level {
         Level(self.active.load(Ordering::Acquire))
     }
@@ -55,13 +56,14 @@ impl Features {
         self.active.store(level.0, Ordering::Release);
     }
 
-    /// When this node first used typed counters, in Unix milliseconds; `u64::MAX` if it does not yet. An
-    /// older integer value may be a part of a counter.
+    /// Returns when this node first used typed counters, in Unix milliseconds, or `u64::MAX` if it
+    /// has not yet. An integer value older than that may be part of a counter.
     pub fn typed_counters_since_ms(&self) -> u64 {
         self.typed_counters_since_ms.load(Ordering::Relaxed)
     }
 
-    /// Loads that time, or records it if the active level has just enabled typed counters.
+    /// Loads the time at which typed counters were first used, or records it if the active level
+    /// has just enabled them.
     pub fn record_typed_counters(&self, store: &Store) {
         if self.active() < Feature::ObjectMetadata.level() {
             return;
@@ -76,12 +78,12 @@ impl Features {
         self.typed_counters_since_ms.store(u64::from_be_bytes(since_ms), Ordering::Relaxed);
     }
 
-    /// The level whose features may be used.
+    /// Returns the highest level whose features may be used.
     pub fn usable(&self) -> Level {
         self.active().usable(Level(self.lowest.load(Ordering::Relaxed)))
     }
 
-    /// The digest of the known announcements.
+    /// Returns the digest of the known announcements.
     pub fn digest(&self) -> u64 {
         self.digest.load(Ordering::Relaxed)
     }
@@ -106,12 +108,12 @@ impl Features {
         self.lock().merge(member, announcement);
     }
 
-    /// A copy of all known announcements.
+    /// Returns a copy of all known announcements.
     pub fn announcements(&self) -> Announcements {
         self.lock().clone()
     }
 
-    /// The announcement of a peer's latest known start.
+    /// Returns the announcement from a peer's latest known start.
     pub fn announcement(&self, cluster: &Cluster, peer: Uid) -> Option<Announcement> {
         let last_start = cluster.peers.get(&peer)?.seen().map_or(0, |start| start.count);
         self.lock().current(peer, last_start).cloned()
@@ -129,7 +131,7 @@ impl Features {
         (lowest, former)
     }
 
-    /// The error for a feature that is not usable yet. It names the members to upgrade.
+    /// Returns the error for a feature that is not usable yet. It names the members to upgrade.
     pub fn refusal(&self, cluster: &Cluster, me: Uid, feature: Feature) -> Failure {
         let needed = feature.level();
         let levels = self.peer_levels(cluster).chain([(me, self.supported)]);

@@ -1,5 +1,5 @@
-//! Whose turn it is to have something decided about a key: this node does one thing a key at a time, so that
-//! its own requests do not get in each other's way.
+//! Per-key locks for linearizable keyspaces. A node runs one proposal per key at a time, so that
+//! its own requests do not preempt each other.
 
 use super::Known;
 use kvd_core::key::Key;
@@ -8,30 +8,31 @@ use proto::token::Token;
 use std::collections::BTreeMap;
 use tokio::sync::{Mutex, MutexGuard};
 
-/// Keys share so many turns. What is kept in each is bounded too, by who keeps it.
+/// The number of lock stripes that all keys share. The proposer limits the size of the state cached
+/// in each stripe.
 const TURNS: usize = 16_384;
 
-/// What was decided last in a turn, and who has promised to take what its proposer decides next: as long as
-/// nobody else comes in between, that need not be asked for.
+/// The last decision made under a lock, with the promises already obtained for the next ballot.
+/// Unless another proposer intervenes, the next proposal can skip the prepare phase.
 #[derive(Clone, Debug)]
 pub struct Last {
-    /// Of this key.
+    /// The key that the decision applies to.
     pub key: Key,
-    /// This was decided.
+    /// The decided state of the key.
     pub decided: Register,
-    /// This is promised.
+    /// The ballot that has been promised for the next proposal.
     pub next: Ballot,
-    /// By these, who had been started so often then.
+    /// The replicas that promised, each with its start count at the time.
     pub promises: BTreeMap<kvd_core::id::Uid, u64>,
-    /// What its proposer knew of the layouts.
+    /// The layouts that the proposer knew about.
     pub known: Known,
 }
 
-/// Turns of all keys.
+/// Striped locks that cover all keys.
 #[derive(Debug)]
 pub struct Turns(Vec<Mutex<Option<Box<Last>>>>);
 
-/// One turn.
+/// A held key lock, with the last decision cached in its stripe.
 pub type Turn<'a> = MutexGuard<'a, Option<Box<Last>>>;
 
 impl Default for Turns {
@@ -41,7 +42,7 @@ impl Default for Turns {
 }
 
 impl Turns {
-    /// Waits for that of a key, in the order of those who came.
+    /// Acquires the lock for a key's token. Waiters are served in FIFO order.
     pub async fn of(&self, token: Token) -> Turn<'_> {
         self.0[token.0 as usize % TURNS].lock().await
     }

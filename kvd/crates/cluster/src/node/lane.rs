@@ -1,6 +1,6 @@
-//! The calls to one peer that go the same way. There are two lanes: requests take the first; what
-//! is done in the background takes the second, on a connection of its own, so that no request waits
-//! behind it. A lane has a queue, which links take from, and room for what is in it.
+//! Queues of calls to one peer. There are two lanes, each with its own connection: one for requests
+//! and one for background work, so that requests never wait behind background traffic. Each lane
+//! has a bounded queue and a memory budget.
 
 use kvd_net::listener::trace::Trace;
 use kvd_runtime::{clock, threads};
@@ -12,29 +12,31 @@ use std::time::Instant;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::timeout_at;
 
-/// Calls in one message, at most.
+/// Maximum number of calls in one message.
 pub const BATCH_CALLS_MAX: usize = 64;
 
-/// Which way a call goes.
+/// The traffic class of a call, which selects its queue and connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Lane {
-    /// What somebody waits for: requests, beats, gossip, questions of operators. What comes of it
-    /// says whether the peer can be sent more, and how quick it is.
+    /// Latency-sensitive calls: client requests, heartbeats, gossip and admin queries. Their
+    /// results determine whether the peer is usable and how fast it is.
     Requests,
-    /// Repair, hints, reaping, healing. Says nothing of the peer.
+    /// Background calls: repair, hinted handoff and tombstone collection. They do not affect the
+    /// peer's health or latency.
     Bulk,
 }
 
-/// How much a lane holds.
+/// The capacity limits of a lane.
 #[derive(Clone, Copy, Debug)]
 struct Bounds {
-    /// Calls waiting to be sent, at most.
+    /// Maximum number of calls waiting to be sent.
     calls: usize,
-    /// Kibibytes of objects waiting to be sent or answered, at most.
+    /// Maximum KiB of objects in calls that are queued or awaiting a response.
     kib: usize,
-    /// Calls sent and not answered, at most. One more fails.
+    /// Maximum number of sent calls awaiting a response. Further calls fail.
     pending: usize,
-    /// At the first two bounds a call waits, and does not fail at once as if the peer were down.
+    /// Whether a call waits when the `calls` or `kib` limit is reached, instead of failing
+    /// immediately as if the peer were down.
     waits: bool,
 }
 
@@ -44,30 +46,32 @@ impl Lane {
             Self::Requests => {
                 Bounds { calls: 4096, kib: 128 * 1024, pending: 16 * 1024, waits: false }
             }
-            // Nobody is kept waiting by it, and a few large objects fill it: it waits for its turn.
+            // No client waits for this lane and a few large objects can fill it, so calls wait
+            // instead of failing.
             Self::Bulk => Bounds { calls: 256, kib: 16 * 1024, pending: 1024, waits: true },
         }
     }
 }
 
-/// Why a call has no answer.
+/// An error from a call to a peer.
 #[derive(Clone, Debug)]
 pub enum CallError {
-    /// It was never sent: nothing happened.
+    /// The call was never sent, so it had no effect.
     NotSent(String),
-    /// It was sent, and what became of it is unknown.
+    /// The call was sent, but its outcome is unknown.
     Lost(String),
-    /// The peer refused it.
+    /// The peer responded with an error.
     Refused(Box<ErrorDetail>),
 }
 
 impl CallError {
-    /// Whether the replica's copy is damaged: it has no vote, and needs repair.
+    /// Returns whether the replica's copy is corrupt, so that it does not count toward quorums and
+    /// needs repair.
     pub fn is_damaged_copy(&self) -> bool {
         matches!(self, Self::Refused(detail) if detail.code() == ErrorCode::RecordBad)
     }
 
-    /// Whether the peer may have done what it was asked.
+    /// Returns whether the peer may have executed the call.
     pub fn may_have_been_applied(&self) -> bool {
         match self {
             Self::NotSent(_) => false,
@@ -76,7 +80,7 @@ impl CallError {
         }
     }
 
-    /// In a few words, for the list of what each replica said.
+    /// Returns a short description for the per-replica results.
     pub fn text(&self) -> String {
         match self {
             Self::NotSent(why) | Self::Lost(why) => why.clone(),
@@ -90,10 +94,10 @@ impl CallError {
 
 type Reply = oneshot::Sender<Result<answer::Body, CallError>>;
 
-/// A call that waits to be sent.
+/// A call that is waiting to be sent.
 #[derive(Debug)]
 pub struct Outgoing {
-    /// About how long it is, bytes.
+    /// The approximate size of the call in bytes.
     pub bytes: usize,
     body: call::Body,
     trace: Option<Box<v1::Trace>>,
@@ -102,7 +106,7 @@ pub struct Outgoing {
     room: OwnedSemaphorePermit,
 }
 
-/// The end of a lane that calls are put in.
+/// The sending end of a lane, where callers enqueue calls.
 #[derive(Debug)]
 pub struct Queue {
     bounds: Bounds,
@@ -111,7 +115,7 @@ pub struct Queue {
     wakeup: Arc<Wakeup>,
 }
 
-/// The other end, which a link takes them from.
+/// The receiving end of a lane, from which a link takes calls.
 #[derive(Debug)]
 pub struct Waiting {
     calls: mpsc::Receiver<Outgoing>,
@@ -119,17 +123,18 @@ pub struct Waiting {
     wakeup: Arc<Wakeup>,
 }
 
-/// Tells the link that there are calls.
+/// Wakes the link when calls have been queued.
 #[derive(Debug, Default)]
 struct Wakeup {
     link: Notify,
-    /// A task is about to.
+    /// Whether a task has already been scheduled to wake the link.
     is_due: AtomicBool,
 }
 
 impl Wakeup {
-    /// A call was put in. A thread of clients tells once it has seen to the other requests that are ready: the link's
-    /// thread has the higher priority, and would come between for a message of each.
+    /// Wakes the link after a call was queued. A client thread first runs the other ready requests,
+    /// because the link's thread has a higher priority and would otherwise preempt it to send one
+    /// message per call.
     fn after_call(self: &Arc<Self>) {
         if !threads::is_for_clients() {
             return self.link.notify_one();
@@ -138,18 +143,18 @@ impl Wakeup {
             let wakeup = Arc::clone(self);
             tokio::spawn(async move {
                 tokio::task::yield_now().await;
-                wakeup.is_due.swap(false, Ordering::AcqRel); // sees the calls of who relied on it
+                wakeup.is_due.swap(false, Ordering::AcqRel); // synchronizes with the callers that relied on this wakeup
                 wakeup.link.notify_one();
             });
         }
     }
 }
 
-/// Where the answer to a call comes.
+/// The channel on which the response to a call arrives.
 type Answered = oneshot::Receiver<Result<answer::Body, CallError>>;
 
 impl Queue {
-    /// A lane's two ends.
+    /// Creates both ends of a lane.
     pub fn new(lane: Lane) -> (Self, Waiting) {
         let bounds = lane.bounds();
         let (calls, waiting) = mpsc::channel(bounds.calls);
@@ -158,7 +163,7 @@ impl Queue {
         (Self { bounds, calls, room, wakeup: Arc::clone(&waiting.wakeup) }, waiting)
     }
 
-    /// Has a call of about `bytes` sent, and waits for the answer until `deadline`.
+    /// Sends a call of approximately `bytes` bytes, and waits for the response until `deadline`.
     pub async fn call(
         &self,
         body: call::Body,
@@ -168,7 +173,7 @@ impl Queue {
         let started = clock::now();
         let answer = match self.bounds.waits {
             false => self.put_in(body, bytes, deadline),
-            // Apart: what is large here is not to be made room for with every request.
+            // Boxed so that this large future does not increase the size of every request's future.
             true => Box::pin(self.wait_and_put_in(body, bytes, deadline)).await,
         };
         let Some(answer) = answer else {
@@ -180,12 +185,12 @@ impl Queue {
             Ok(Err(_)) => Err(CallError::Lost("connection lost".into())),
             Err(_) => {
                 let waited = started.elapsed().as_millis();
-                Err(CallError::Lost(format!("gave no answer in {waited} ms")))
+                Err(CallError::Lost(format!("did not respond within {waited} ms")))
             }
         }
     }
 
-    /// Puts a call in if there is room for it now; returns where its answer comes.
+    /// Enqueues a call if there is capacity now, and returns the channel for its response.
     fn put_in(&self, body: call::Body, bytes: usize, deadline: Instant) -> Option<Answered> {
         let (reply, answer) = oneshot::channel();
         let room = Arc::clone(&self.room).try_acquire_many_owned(self.kib(bytes)).ok()?;
@@ -193,7 +198,8 @@ impl Queue {
         self.calls.try_send(call).is_ok().then_some(answer)
     }
 
-    /// The same once there is room.
+    /// Waits for capacity until `deadline`, then enqueues a call and returns the channel for its
+    /// response.
     async fn wait_and_put_in(
         &self,
         body: call::Body,
@@ -216,7 +222,7 @@ impl Queue {
 }
 
 impl Waiting {
-    /// Returns once there is a call to send.
+    /// Waits until at least one call is ready to send.
     pub async fn some(&mut self) {
         while self.taken.is_empty() {
             let Ok(first) = self.calls.try_recv() else {
@@ -224,7 +230,8 @@ impl Waiting {
                 continue;
             };
             self.taken.push_back(first);
-            // Who is just about to ask goes with it: a message costs more than a call.
+            // Yield so that calls that are about to be queued join this batch, because a message
+            // costs more than a call.
             tokio::task::yield_now().await;
             while self.taken.len() < BATCH_CALLS_MAX
                 && let Ok(call) = self.calls.try_recv()
@@ -234,16 +241,16 @@ impl Waiting {
         }
     }
 
-    /// Takes the next of those that are ready to be sent together, [`BATCH_CALLS_MAX`] at most. Who does not get to send
-    /// it all leaves the rest to the next link.
+    /// Returns the next call of the current batch, which has at most [`BATCH_CALLS_MAX`] calls.
+    /// Calls that a failed link did not take remain for the next link.
     pub fn take(&mut self) -> Option<Outgoing> {
         self.taken.pop_front()
     }
 
-    /// Fails all that wait now: none was sent.
+    /// Fails all queued calls with [`CallError::NotSent`].
     pub fn refuse(&mut self, why: &str) {
         let refuse = |call: Outgoing| {
-            let _ = call.reply.send(Err(CallError::NotSent(why.to_owned()))); // the caller may have left
+            let _ = call.reply.send(Err(CallError::NotSent(why.to_owned()))); // the caller may have been cancelled
         };
         self.taken.drain(..).for_each(refuse);
         while let Ok(call) = self.calls.try_recv() {
@@ -252,7 +259,7 @@ impl Waiting {
     }
 }
 
-/// Calls sent on one connection and not answered.
+/// The calls that were sent on one connection and are awaiting a response.
 #[derive(Debug)]
 pub struct Sent {
     max: usize,
@@ -268,23 +275,24 @@ struct Pending {
     _room: OwnedSemaphorePermit,
 }
 
-/// What a look at the calls without an answer showed.
+/// A summary of the calls that have not received a response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Unanswered {
-    /// Since when the oldest is, of those somebody still waits for.
+    /// The send time of the oldest call that a caller is still waiting for.
     pub oldest: Option<Instant>,
-    /// When the newest was sent of those that got none by their deadline.
+    /// The send time of the most recent call that timed out.
     pub expired: Option<Instant>,
 }
 
 impl Sent {
-    /// None yet. The ids of calls begin with `first_id`.
+    /// Creates an empty set. Call IDs start at `first_id`.
     pub fn new(lane: Lane, first_id: u64) -> Self {
         let next_id = AtomicU64::new(first_id);
         Self { max: lane.bounds().pending, next_id, pending: Mutex::default() }
     }
 
-    /// Notes a call as sent and puts it in its envelope; nothing if nobody waits for it any more.
+    /// Records a call as sent and returns its wire form. Returns `None` if the call was cancelled,
+    /// has expired, or exceeds the limit on pending calls.
     pub fn register(&self, outgoing: Outgoing) -> Option<Call> {
         let Outgoing { body, trace, deadline, reply, room, .. } = outgoing;
         let left = deadline.saturating_duration_since(clock::now());
@@ -293,7 +301,7 @@ impl Sent {
         }
         let mut pending = lock(&self.pending);
         if pending.len() >= self.max {
-            let _ = reply.send(Err(CallError::NotSent("has too many calls unanswered".into())));
+            let _ = reply.send(Err(CallError::NotSent("has too many calls awaiting a response".into())));
             return None;
         }
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
@@ -302,18 +310,18 @@ impl Sent {
         Some(Call { id, deadline_ms, trace, body: Some(body) })
     }
 
-    /// Gives an answer to whoever waits for it.
+    /// Delivers a response to the waiting caller.
     pub fn settle(&self, answer: Answer) {
         let Some(call) = lock(&self.pending).remove(&answer.id) else { return };
         let outcome = match answer.body {
             Some(answer::Body::Refused(detail)) => Err(CallError::Refused(detail)),
             Some(body) => Ok(body),
-            None => Err(CallError::Lost("answered in a way this node does not know".into())),
+            None => Err(CallError::Lost("sent a response type that this node does not recognize".into())),
         };
-        let _ = call.reply.send(outcome); // the caller may have left
+        let _ = call.reply.send(outcome); // the caller may have been cancelled
     }
 
-    /// Forgets calls nobody waits for any more, and tells of the rest.
+    /// Removes the calls whose callers have stopped waiting, and returns a summary.
     pub fn look(&self) -> Unanswered {
         let (now, mut expired) = (clock::now(), None);
         let mut pending = lock(&self.pending);
@@ -326,10 +334,10 @@ impl Sent {
         Unanswered { oldest: pending.values().map(|call| call.since).min(), expired }
     }
 
-    /// The connection broke: what becomes of them is unknown.
+    /// Fails all pending calls with [`CallError::Lost`] after the connection has failed.
     pub fn lose(&self, why: &str) {
         for (_, call) in lock(&self.pending).drain() {
-            let _ = call.reply.send(Err(CallError::Lost(why.to_owned()))); // the caller may have left
+            let _ = call.reply.send(Err(CallError::Lost(why.to_owned()))); // the caller may have been cancelled
         }
     }
 }
@@ -358,7 +366,7 @@ mod tests {
         let (requests, _waiting) = Queue::new(Lane::Requests);
         let first = requests.call(body(), too_much, in_ms(60_000));
         tokio::pin!(first);
-        assert!(timeout_at(in_ms(50).into(), &mut first).await.is_err(), "it is on its way");
+        assert!(timeout_at(in_ms(50).into(), &mut first).await.is_err(), "the first call is still queued");
         let second = requests.call(body(), 0, in_ms(60_000));
         let second = timeout_at(in_ms(10_000).into(), second).await.unwrap();
         assert!(matches!(second, Err(CallError::NotSent(_))));
@@ -368,7 +376,7 @@ mod tests {
         tokio::pin!(first);
         assert!(timeout_at(in_ms(50).into(), &mut first).await.is_err());
         let late = bulk.call(body(), 0, in_ms(50)).await;
-        assert!(matches!(late, Err(CallError::NotSent(_))), "not before its deadline was over");
+        assert!(matches!(late, Err(CallError::NotSent(_))), "the call fails only after its deadline");
         let second = bulk.call(body(), 0, in_ms(60_000));
         let carry = async {
             let sent = Sent::new(Lane::Bulk, 1);

@@ -1,23 +1,25 @@
-//! How quickly a peer answers requests. Those that stand back for requests go by it.
+//! Tracks a peer's response latency, which is used to rank replicas and to make background work
+//! yield to requests.
 
 use kvd_runtime::clock;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// A peer that takes so many times as long to answer as it can is busy with requests.
+/// A peer is considered busy if its latency exceeds its best latency by this factor.
 const BUSY_FACTOR: u64 = 4;
 
-/// Round trips under this are quick, whatever the quickest was: a merge waits for a disk.
+/// Lower bound on the baseline latency for the busy check, because a merge has to wait for the
+/// disk.
 const QUICK_US: u64 = 10_000;
 
-/// Without a request for so long, how long the last took says nothing of now.
+/// Age after which the latest sample no longer indicates whether the peer is busy.
 const GOOD_FOR: Duration = Duration::from_secs(1);
 
-/// Who is passed over since it was slow has no request to show that it is not any more. After so long
-/// without one it is taken for as quick as any.
+/// Age after which a peer's latency is treated as unknown. A slow peer is avoided, so it would
+/// otherwise never get a request that shows it has recovered.
 const SLOW_FOR: Duration = Duration::from_secs(5);
 
-/// Round trips of requests to one peer.
+/// Round-trip statistics for requests to one peer.
 #[derive(Debug, Default)]
 pub(super) struct Latency {
     seen: Mutex<Seen>,
@@ -25,31 +27,31 @@ pub(super) struct Latency {
 
 #[derive(Debug, Default)]
 struct Seen {
-    /// What they lately took; 0 before the first.
+    /// The moving average of the round-trip time, or 0 before the first sample.
     recent_us: u64,
-    /// The least that has been.
+    /// The lowest value that the moving average has reached.
     quickest_us: u64,
     last: Option<Instant>,
 }
 
 impl Latency {
-    /// A request took `latest`. An eighth of each new sample: quick enough to follow a node that
-    /// slows down.
+    /// Records a round-trip time. Each sample has a weight of 1/8, so the average quickly follows a
+    /// node that slows down.
     pub(super) fn note(&self, latest: Duration) {
         lock(&self.seen).note(latest.as_micros() as u64, clock::now());
     }
 
-    /// Recent round trip, microseconds; 0 before the first.
+    /// Returns the average round-trip time in microseconds, or 0 before the first sample.
     pub(super) fn recent_us(&self) -> u64 {
         lock(&self.seen).recent_us
     }
 
-    /// The same of one that was asked lately; else 0.
+    /// Returns the average round-trip time in microseconds, or 0 if there is no recent sample.
     pub(super) fn known_us(&self) -> u64 {
         lock(&self.seen).known_us(clock::now())
     }
 
-    /// Whether requests are under way, and take much longer than they can.
+    /// Returns whether recent requests took much longer than the peer's best latency.
     pub(super) fn is_busy(&self) -> bool {
         lock(&self.seen).is_busy(clock::now())
     }
@@ -57,7 +59,7 @@ impl Latency {
 
 impl Seen {
     fn note(&mut self, latest_us: u64, now: Instant) {
-        // Of long ago, and one sample in eight would hardly change it.
+        // Replace a stale average, because one sample with a weight of 1/8 would barely change it.
         let is_old = self.known_us(now) == 0;
         let mean_us = match self.recent_us {
             _ if is_old => latest_us,
@@ -94,11 +96,11 @@ mod tests {
     fn a_peer_is_busy_while_requests_take_much_longer_than_they_can() {
         let now = clock::now();
         let seen = |recent_us, quickest_us| Seen { recent_us, quickest_us, last: Some(now) };
-        assert!(!Seen::default().is_busy(now), "not known");
+        assert!(!Seen::default().is_busy(now), "a peer without samples is not busy");
         assert!(!seen(120_000, 30_000).is_busy(now) && seen(120_001, 30_000).is_busy(now));
         let quick = BUSY_FACTOR * QUICK_US;
         assert!(!seen(quick, 200).is_busy(now) && seen(quick + 1, 200).is_busy(now));
-        assert!(!seen(quick + 1, 200).is_busy(now + GOOD_FOR), "nobody waits for it any more");
+        assert!(!seen(quick + 1, 200).is_busy(now + GOOD_FOR), "a stale sample does not count");
     }
 
     #[test]

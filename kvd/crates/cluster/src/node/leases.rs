@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Maximum number of tracked leases. The others are found later by a scan of the expiry index.
+/// Maximum number of tracked leases. Any others are found later by a scan of the expiry index.
 const LEASES_MAX: usize = 100_000;
 
 /// The local deadline of a lease.
@@ -18,7 +18,7 @@ const LEASES_MAX: usize = 100_000;
 pub struct Deadline {
     /// See [`Lease::origin`].
     pub origin: Dot,
-    /// When the lease runs out.
+    /// The time at which the lease expires.
     pub ends: Instant,
     /// The ballot of the newest state that had this lease.
     ballot: Ballot,
@@ -55,7 +55,7 @@ impl Leases {
         }
     }
 
-    /// All leases that have run out.
+    /// Returns all leases that have expired.
     pub fn over(&self) -> Vec<(Key, Deadline)> {
         let now = clock::now();
         let leases = self.lock();
@@ -63,12 +63,12 @@ impl Leases {
         over.map(|(key, deadline)| (key.clone(), *deadline)).collect()
     }
 
-    /// The origin of a key's lease, if the lease has run out.
+    /// Returns the origin of a key's lease, if the lease has expired.
     pub fn expired_origin(&self, key: &Key) -> Option<Dot> {
         self.lock().get(key).filter(|it| it.ends <= clock::now()).map(|it| it.origin)
     }
 
-    /// Stops tracking a lease, unless the key has another one by now.
+    /// Stops tracking a lease, unless the key has since acquired a different one.
     pub fn forget(&self, key: &Key, origin: Dot) {
         let mut leases = self.lock();
         if leases.get(key).is_some_and(|known| known.origin == origin) {

@@ -1,5 +1,5 @@
-//! What a node thinks of the others: whether they are up. Gossip writes it; requests never ask here whom
-//! to send to, they go by the links alone.
+//! The liveness state of each peer, as determined by the failure detector. Request routing does not
+//! use it, and depends only on the links.
 
 use kvd_core::id::Uid;
 use kvd_core::membership::liveness::State;
@@ -9,43 +9,44 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// What a node thinks of another, for everybody to see.
+/// One node's view of whether another node is up.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Opinion {
-    /// Up, down, …
+    /// The liveness state, such as up, suspect or down.
     pub state: State,
-    /// Since when, doubts aside: by the wall clock, for people, Unix milliseconds.
+    /// The time of the last state change, ignoring suspicion, in Unix milliseconds. Used only for
+    /// display.
     pub since_ms: u64,
-    /// The same by the clock that decisions go by.
+    /// The time of the last state change on the monotonic clock, used for decisions.
     since: Instant,
-    /// It can be sent requests.
+    /// Whether requests can be sent to the peer.
     pub linked: bool,
 }
 
 impl Opinion {
-    /// Of a member of which nothing is known yet.
+    /// Returns the initial state of a member that has not been observed yet.
     fn unknown() -> Self {
         let (since_ms, since) = (clock::now_ms(), clock::now());
         Self { state: State::default(), since_ms, since, linked: false }
     }
 
-    /// For how long the member has been so.
+    /// Returns how long the member has been in its current state.
     pub fn lasts(&self) -> Duration {
         self.since.elapsed()
     }
 }
 
-/// What a node thinks of the other members.
+/// The liveness states of all other members.
 #[derive(Default)]
 pub struct Opinions(Mutex<BTreeMap<Uid, Opinion>>);
 
 impl Opinions {
-    /// What it thinks of one.
+    /// Returns the liveness state of a member.
     pub fn of(&self, uid: Uid) -> Opinion {
         self.lock().get(&uid).copied().unwrap_or_else(Opinion::unknown)
     }
 
-    /// Takes over the members there are: of new ones nothing is known.
+    /// Updates the set of tracked members. New members start in the unknown state.
     pub fn take_members<V>(&self, peers: &BTreeMap<Uid, V>) {
         let mut opinions = self.lock();
         opinions.retain(|uid, _| peers.contains_key(uid));
@@ -54,7 +55,8 @@ impl Opinions {
         }
     }
 
-    /// Thinks this of one from now on. Returns whether that is another opinion, doubts aside.
+    /// Sets a member's state. Returns whether it changed, ignoring transitions into and out of
+    /// suspicion.
     pub fn conclude(&self, uid: Uid, state: State, linked: bool) -> bool {
         let mut opinions = self.lock();
         let opinion = opinions.entry(uid).or_insert_with(Opinion::unknown);
@@ -67,8 +69,9 @@ impl Opinions {
         has_changed
     }
 
-    /// What the others are told of it. `is_linked`: as it is now, not as of the last look: whoever
-    /// restarts nodes one after the other waits for the links of the one before.
+    /// Returns the states to report to peers. `is_linked` supplies the current link state rather
+    /// than the one from the last check, because a rolling restart waits for the links of the
+    /// previously restarted node.
     pub fn to_wire(&self, is_linked: impl Fn(Uid) -> bool) -> Vec<v1::Opinion> {
         let opinion = |(uid, opinion): (&Uid, &Opinion)| v1::Opinion {
             uid: uid.to_bytes().to_vec().into(),
@@ -84,7 +87,7 @@ impl Opinions {
     }
 }
 
-/// A state as it travels.
+/// Converts a liveness state to its wire form.
 pub fn state_to_wire(state: State) -> NodeState {
     match state {
         State::Unknown => NodeState::Unknown,

@@ -1,5 +1,5 @@
-//! This node: who it is, what it holds, and the cluster as it knows it. What goes on in it is in the
-//! folders beside this one, which all build on this.
+//! The shared state of this node: its identity, its store and its view of the cluster. The other
+//! modules of this crate build on it.
 
 mod cluster;
 pub mod events;
@@ -45,60 +45,60 @@ use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-/// How long a request may take when its caller does not say.
+/// The timeout of a request that does not specify one.
 const DEADLINE_DEFAULT: Duration = Duration::from_secs(2);
 
-/// The longest deadline a caller may ask for.
+/// The maximum timeout that a request can specify.
 const DEADLINE_MAX: Duration = Duration::from_secs(60);
 
-/// One node of a cluster, or a blank one that waits for a cluster.
+/// The state of one node, which is either a cluster member or blank and waiting to join a cluster.
 pub struct Node {
-    /// Its uid, made with its data directory.
+    /// The node's UID, generated when its data directory was created.
     pub uid: Uid,
-    /// Where the others reach it.
+    /// The address that the node advertises to its peers.
     pub address: String,
-    /// Its data directory, and which start of it this is.
+    /// The node's data directory and its current start.
     pub identity: Identity,
-    /// Its records.
+    /// The local storage engine.
     pub store: Store,
-    /// Whether its copies count in gets.
+    /// Whether the node's copies count toward read quorums.
     pub vote: Vote,
-    /// The layouts it knows.
+    /// The current snapshot of the cluster and its layouts.
     pub layouts: Layouts,
     /// The protocol levels of the cluster and its members.
     pub features: Features,
-    /// Whom it thinks up.
+    /// The liveness state of each peer, as seen by this node.
     pub opinions: Opinions,
-    /// What secures its connections, and who may do what.
+    /// The TLS configuration, access control list and audit log.
     pub security: Security,
-    /// Which client requests it takes.
+    /// Admission control for client requests.
     pub intake: Arc<Intake>,
-    /// What it counts.
+    /// Statistics about client requests.
     pub stats: Arc<Stats>,
-    /// What it saw happen.
+    /// The log of recent events, for operators.
     pub events: Events,
-    /// Whose turn it is to change a key of a linearizable keyspace.
+    /// Per-key locks that serialize this node's proposals in linearizable keyspaces.
     pub turns: Turns,
-    /// Values there that end.
+    /// The deadlines of values with a TTL in linearizable keyspaces.
     pub leases: Leases,
-    /// A copy was stored that this node is not to hold: it has to be given up.
+    /// Whether the node has stored a copy of a key that it is not a replica of, and must drop it.
     pub has_stray: AtomicBool,
-    /// When it started, Unix milliseconds; and by the clock that deadlines go by.
+    /// The node's start time, in Unix milliseconds and on the monotonic clock.
     pub started_at_ms: u64,
     pub started: Instant,
-    /// Ends every loop.
+    /// A token that stops all background tasks when cancelled.
     pub stop: CancellationToken,
-    /// The threads on which nodes speak to each other.
+    /// The runtime for peer traffic and background work.
     threads: Handle,
     status: OnceLock<Box<dyn Fn() -> NodeStats + Send + Sync>>,
 }
 
 impl Node {
-    /// A node on this store. It is blank until it is given a cluster. What nodes say to each other goes
-    /// by the runtime this is called on.
+    /// Creates a node on `store`. The node is blank until it joins or resumes a cluster. Peer
+    /// traffic runs on the runtime that calls this function.
     ///
     /// # Panics
-    /// Outside of a tokio runtime.
+    /// Panics if called outside a tokio runtime.
     pub fn new(
         directory: Directory,
         address: String,
@@ -132,29 +132,31 @@ impl Node {
         })
     }
 
-    /// The cluster it belongs to.
+    /// Returns the current cluster snapshot, or an error if the node is blank.
     pub fn cluster(&self) -> Result<Arc<Cluster>, Failure> {
         self.layouts.cluster().ok_or_else(errors::blank)
     }
 
-    /// Its name in the cluster; its address while it is blank.
+    /// Returns the node's name in the cluster, or its address if it is blank.
     pub fn name(&self) -> String {
         let name = self.layouts.cluster().map(|cluster| cluster.name_of(self.uid));
         name.unwrap_or_else(|| self.address.clone())
     }
 
-    /// The name of a member, or its uid if there is no such.
+    /// Returns the name of a member, or its UID if it is unknown.
     pub fn name_of(&self, uid: Uid) -> String {
         self.layouts.cluster().map_or_else(|| uid.to_string(), |cluster| cluster.name_of(uid))
     }
 
-    /// Whether it is leaving the cluster, and gives away what it has: it keeps nothing new for others.
+    /// Returns whether the node is leaving the cluster. A leaving node transfers its data and
+    /// accepts no new hints.
     pub fn is_leaving(&self) -> bool {
         self.cluster().is_ok_and(|cluster| cluster.layout.member(self.uid).is_none())
     }
 
-    /// Whether `feature` may be used. Cheap enough for the request path. Once this has returned true
-    /// for a feature above [`Level::UNANNOUNCED`], it always will, also after a restart.
+    /// Returns whether `feature` may be used. This is cheap enough for the request path. Once it
+    /// has returned true for a feature above [`Level::UNANNOUNCED`], it always will, even after a
+    /// restart.
     pub fn has_feature(&self, feature: Feature) -> bool {
         feature.level() <= self.features.usable()
     }
@@ -167,7 +169,7 @@ impl Node {
         }
     }
 
-    /// What every message to another member carries.
+    /// Builds the header that every message to another member carries.
     pub fn stamp(&self, cluster: &Cluster, to: Uid) -> Stamp {
         Stamp {
             cluster_id: cluster.id.to_bytes().to_vec().into(),
@@ -184,12 +186,12 @@ impl Node {
         }
     }
 
-    /// What it tells the others of itself.
+    /// Returns the statistics that this node reports to its peers.
     pub fn status(&self) -> NodeStats {
         self.status.get().map(|status| status()).unwrap_or_default()
     }
 
-    /// A sign of life, with that.
+    /// Builds a heartbeat, which includes the node's statistics.
     pub fn beat(&self) -> Beat {
         let (stats, now_ms) = (Some(self.status()), clock::now_ms());
         Beat {
@@ -202,24 +204,26 @@ impl Node {
         }
     }
 
-    /// How [`Self::status`] is made: of all that goes on in the node, which this file does not know.
+    /// Sets the callback behind [`Self::status`], which collects statistics from subsystems that
+    /// this crate does not know about.
     pub fn set_status(&self, status: impl Fn() -> NodeStats + Send + Sync + 'static) {
-        let _ = self.status.set(Box::new(status)); // once, at the start
+        let _ = self.status.set(Box::new(status)); // called only once, at startup
     }
 
-    /// Runs `task` until it ends or the node stops, on the threads of nodes.
+    /// Runs `task` on the node runtime until it completes or the node stops.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.spawn_boxed(Box::pin(task));
     }
 
-    /// Boxing keeps the enclosing futures small, and lets all callers share one copy of tokio's task code.
+    /// Spawns a boxed task. Boxing keeps the enclosing futures small, and lets all callers share
+    /// one copy of tokio's task code.
     fn spawn_boxed(&self, task: BoxFuture<'static, ()>) {
         let stop = self.stop.clone();
         trace::spawn(&self.threads, async move { stop.run_until_cancelled(task).await });
     }
 
-    /// Runs `work` on the threads of nodes, whether anybody waits for it or not: for what is done to
-    /// the cluster, and holds up others meanwhile.
+    /// Runs `work` to completion on the node runtime, even if the caller is cancelled. Use this for
+    /// cluster changes, which block other changes while they run.
     pub fn run<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,
@@ -227,8 +231,9 @@ impl Node {
         trace::spawn(&self.threads, work.boxed())
     }
 
-    /// As [`Self::spawn`] where the caller runs: for what a request leaves to be done behind its answer. A
-    /// client's then stays on the threads of clients. A panic ends only the task: see [`panics`].
+    /// Spawns `task` like [`Self::spawn`], but on the caller's runtime, so that work that continues
+    /// after a client's response stays on the client threads. A panic ends only the task: see
+    /// [`panics`].
     pub fn spawn_here(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.spawn_here_boxed(Box::pin(task));
     }
@@ -240,7 +245,8 @@ impl Node {
     }
 }
 
-/// When a request that came at `since` and says `timeout_ms` (0: nothing) must be answered.
+/// Returns the deadline of a request that arrived at `since`. A `timeout_ms` of zero selects the
+/// default timeout.
 pub fn deadline(since: Instant, timeout_ms: u32) -> Instant {
     let timeout = match timeout_ms {
         0 => DEADLINE_DEFAULT,

@@ -1,5 +1,5 @@
-//! Another member: what is known of it, and the calls to it. How they get there is for `link`.
-//! While there is no link every call fails at once: a dead peer never makes a request wait.
+//! The state of another member, and the API for calling it. The `link` module provides the
+//! transport. Without a link, every call fails immediately, so a dead peer never delays a request.
 
 use super::lane::{CallError, Lane, Queue, Waiting};
 use super::latency::Latency;
@@ -14,76 +14,78 @@ use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-/// What a peer said of its disk counts for so long.
+/// Time for which the statistics in a peer's heartbeat remain valid.
 const BEAT_GOOD_FOR: Duration = Duration::from_secs(5);
 
-/// A member that was never linked to is new for so long, and after that down.
+/// Time for which a member that has never been connected is considered new rather than down.
 const NEW_FOR: Duration = Duration::from_secs(5);
 
-/// What is known of a peer by its link. Whether it is up is another question: see [`super::liveness`].
+/// The state of a peer as seen through its link. Liveness is tracked separately in
+/// [`super::liveness`].
 #[derive(Clone, Debug)]
 pub struct Health {
-    /// When the connection was made, Unix milliseconds; 0: there is none.
+    /// The time at which the link was established, in Unix milliseconds, or 0 if there is no link.
     pub connected_ms: u64,
-    /// Why it is not usable.
+    /// The reason why the peer is not usable.
     pub why: String,
-    /// The layout it last named.
+    /// The newest layout that the peer has reported.
     pub layout: Option<LayoutRef>,
-    /// What it last said of itself, and when.
+    /// The peer's last heartbeat and the time at which it was received.
     pub beat: Option<(Beat, u64)>,
 }
 
-/// The ends of its lanes that links take calls from.
+/// The receiving ends of a peer's two lanes, from which its links take calls.
 pub struct Ends {
-    /// Of calls that somebody waits for.
+    /// The receiver for latency-sensitive calls.
     pub requests: Waiting,
-    /// Of those made in the background.
+    /// The receiver for background calls.
     pub bulk: Waiting,
 }
 
-/// Another member.
+/// Another member of the cluster.
 pub struct Peer {
-    /// Who it is.
+    /// The peer's UID.
     pub uid: Uid,
-    /// Where it is.
+    /// The peer's address.
     pub address: String,
-    /// The newest start of it that this node has on its disk. Locked while a newer one is brought
-    /// there.
+    /// The peer's latest start as persisted on this node. The lock is held while a newer one is
+    /// being written.
     pub start: tokio::sync::Mutex<Option<Remembered>>,
-    /// The same, with how far its log has got since, as it told.
+    /// The peer's latest start, with the most recent WAL position that it has reported.
     seen: Mutex<Option<Remembered>>,
-    /// It has seen no later start of this node.
+    /// Whether the peer has confirmed that it saw no later start of this node.
     confirmed: AtomicBool,
     requests: Queue,
     bulk: Queue,
-    /// Until it is linked to.
+    /// The lane receivers, until the link task takes them.
     ends: Mutex<Option<Ends>>,
     usable: AtomicBool,
-    /// Others were asked in its place, and it has said nothing since.
+    /// Whether a request to the peer was hedged and the peer has not responded since.
     late: AtomicBool,
-    /// Of all that clients wait for, and of reads alone: these wait for no disk.
+    /// The latency of all calls that clients wait for, and of reads alone, which do not wait for a
+    /// disk sync.
     latency: Latency,
     reads: Latency,
-    /// It was just heard of: no use waiting before the next try to connect.
+    /// Notified when the peer connects to this node, which cancels the reconnect backoff.
     pub back: Notify,
-    /// The link for requests broke: that for bulk ends with it.
+    /// Notified when the request link fails, which also closes the bulk link.
     pub gone: Notify,
-    /// It is no member any more, or one somewhere else: its links end.
+    /// Cancelled when the peer leaves the cluster or changes its address, which closes its links.
     pub retired: CancellationToken,
-    /// Layouts are being exchanged with it.
+    /// Whether a layout exchange with the peer is in progress.
     pub exchanging: AtomicBool,
-    /// When it was made a member, as this node learned, and whether it was ever linked to since.
+    /// When this node learned of the member, and whether it has been connected at any time since.
     made: Instant,
     ever_usable: AtomicBool,
-    /// What tells apart what it last said to know of the layouts; 0: it has not said.
+    /// The digest of the layout history that the peer last reported, or 0 if it has reported none.
     history: AtomicU64,
-    /// The layouts it last named as those that count.
+    /// The active layouts that the peer last reported.
     layouts: Mutex<BTreeSet<LayoutId>>,
     health: Mutex<Health>,
 }
 
 impl Peer {
-    /// A member at `address`, of which this start is remembered.
+    /// Creates a peer at `address`, with its last persisted start.
     pub fn new(uid: Uid, address: String, start: Option<Remembered>) -> Arc<Self> {
         let (to_requests, requests) = Queue::new(Lane::Requests);
         let (to_bulk, bulk) = Queue::new(Lane::Bulk);
@@ -110,59 +112,63 @@ impl Peer {
             layouts: Mutex::default(),
             health: Mutex::new(Health {
                 connected_ms: 0,
-                why: "not reached yet".into(),
+                why: "not connected yet".into(),
                 layout: None,
                 beat: None,
             }),
         })
     }
 
-    /// The ends of its lanes, for whoever links to it first.
+    /// Takes the receivers of the peer's lanes. Only the first call returns them.
     pub fn take_ends(&self) -> Option<Ends> {
         lock(&self.ends).take()
     }
 
-    /// Whether requests should be sent its way.
+    /// Returns whether requests should be sent to the peer.
     pub fn is_usable(&self) -> bool {
         self.usable.load(Ordering::Relaxed)
     }
 
-    /// Whether others were asked in its place, and it has said nothing since.
+    /// Returns whether a request to the peer was hedged and the peer has not responded since.
     pub fn is_late(&self) -> bool {
         self.late.load(Ordering::Relaxed)
     }
 
-    /// It was asked and takes long: others are asked in its place.
+    /// Marks the peer as late, because a request to it had to be hedged.
     pub fn takes_long(&self) {
         self.late.store(true, Ordering::Relaxed);
     }
 
-    /// Recent round trip of requests, microseconds; 0 before the first.
+    /// Returns the recent round-trip time of requests in microseconds, or 0 before the first
+    /// request.
     pub fn latency_us(&self) -> u64 {
         self.latency.recent_us()
     }
 
-    /// How quick it is to be read from, by what is known; 0: not known.
+    /// Returns the recent read latency in microseconds, or 0 if it is unknown.
     pub fn read_us(&self) -> u64 {
         self.reads.known_us()
     }
 
-    /// The same with puts.
+    /// Returns the recent latency of all requests, including writes, in microseconds, or 0 if it is
+    /// unknown.
     pub fn write_us(&self) -> u64 {
         self.latency.known_us()
     }
 
-    /// Whether it is busy with requests: what can wait should.
+    /// Returns whether the peer is busy with requests, in which case background work should wait.
     pub fn is_busy(&self) -> bool {
         self.latency.is_busy()
     }
 
-    /// Whether it should be sent a client's put: usable, and by its own last word not full.
+    /// Returns whether client puts should be sent to the peer: it is usable and has not reported a
+    /// full disk.
     pub fn takes_puts(&self) -> bool {
         self.is_usable() && !self.is_full()
     }
 
-    /// What it last said of itself and when, Unix milliseconds, if that was lately.
+    /// Returns the statistics from the peer's last heartbeat and their time in Unix milliseconds,
+    /// if they are recent.
     pub fn stats(&self) -> Option<(NodeStats, u64)> {
         let health = lock(&self.health);
         let (beat, at_ms) = health.beat.as_ref()?;
@@ -170,22 +176,22 @@ impl Peer {
         Some((beat.stats.clone().filter(|_| fresh)?, *at_ms))
     }
 
-    /// Whether its disk is full, by its own last word: it takes no puts.
+    /// Returns whether the peer recently reported a full disk, in which case it rejects puts.
     pub fn is_full(&self) -> bool {
         self.said(|stats| stats.disk_full)
     }
 
-    /// Whether it takes no client requests, by its own last word.
+    /// Returns whether the peer recently reported that it is not accepting client requests.
     pub fn is_draining(&self) -> bool {
         self.said(|stats| stats.draining)
     }
 
-    /// Whether it lost data and is not level with its replicas yet, by its own last word.
+    /// Returns whether the peer recently reported that it lost data and is not yet in sync.
     pub fn has_lost_data(&self) -> bool {
         self.said(|stats| stats.lost_data)
     }
 
-    /// Whether it said so lately.
+    /// Returns whether the peer has a recent heartbeat whose statistics satisfy `predicate`.
     fn said(&self, what: impl FnOnce(&NodeStats) -> bool) -> bool {
         let health = lock(&self.health);
         let Some((beat, at_ms)) = &health.beat else { return false };
@@ -193,26 +199,26 @@ impl Peer {
         fresh && beat.stats.as_ref().is_some_and(what)
     }
 
-    /// Why it is not usable, or takes no puts, in a few words.
+    /// Returns a short reason why the peer is unusable or rejects puts.
     pub fn why_not(&self) -> String {
         if self.is_usable() && self.is_full() {
-            return "its disk is full".into();
+            return "has a full disk".into();
         }
         let health = lock(&self.health);
-        if health.why.is_empty() { "does not answer".into() } else { health.why.clone() }
+        if health.why.is_empty() { "is not responding".into() } else { health.why.clone() }
     }
 
-    /// The newest start of it that this node remembers, and how far its log has got in it.
+    /// Returns the peer's latest known start and WAL position.
     pub fn seen(&self) -> Option<Remembered> {
         *lock(&self.seen)
     }
 
-    /// This is now its newest start.
+    /// Records a new start of the peer.
     pub fn has_started(&self, start: Remembered) {
         *lock(&self.seen) = Some(start);
     }
 
-    /// In start `count` its log has got so far.
+    /// Records the WAL position that the peer reported for start number `count`.
     pub fn has_logged(&self, count: u64, position: u64) {
         if let Some(seen) = &mut *lock(&self.seen)
             && seen.count == count
@@ -221,69 +227,73 @@ impl Peer {
         }
     }
 
-    /// Whether it has seen no later start of this node.
+    /// Returns whether the peer has confirmed that it saw no later start of this node.
     pub fn has_confirmed(&self) -> bool {
         self.confirmed.load(Ordering::Acquire)
     }
 
-    /// It has seen no later start of this node. Returns whether that was known.
+    /// Records that the peer saw no later start of this node. Returns whether that was already
+    /// recorded.
     pub fn confirms(&self) -> bool {
         self.confirmed.swap(true, Ordering::AcqRel)
     }
 
-    /// The layout it last named.
+    /// Returns the newest layout that the peer has reported.
     pub fn layout(&self) -> Option<LayoutRef> {
         lock(&self.health).layout.clone()
     }
 
-    /// What is known of it.
+    /// Returns a copy of the peer's link state.
     pub fn health(&self) -> Health {
         lock(&self.health).clone()
     }
 
-    /// It has connected to this node, so it is there: connects to it at once.
+    /// Triggers an immediate reconnect if the peer is unusable. Called when the peer connects to
+    /// this node.
     pub fn is_back(&self) {
         if !self.is_usable() {
             self.back.notify_one();
         }
     }
 
-    /// The layouts it has, as far as is known.
+    /// Returns the layouts that the peer is known to have.
     pub fn layouts(&self) -> BTreeSet<LayoutId> {
         lock(&self.layouts).clone()
     }
 
-    /// It has these.
+    /// Records the layouts that the peer has.
     pub fn has_layouts(&self, layouts: BTreeSet<LayoutId>) {
         *lock(&self.layouts) = layouts;
     }
 
-    /// It said this of itself.
+    /// Records a heartbeat and the layout that the peer reported with it.
     pub fn heard(&self, beat: Beat, layout: LayoutRef) {
         let mut health = lock(&self.health);
         health.beat = Some((beat, clock::now_ms()));
         health.layout = Some(layout);
     }
 
-    /// How far its clock is from this node's, about, as it told when it was last heard.
+    /// Returns the approximate clock skew between the peer and this node, based on the last
+    /// heartbeat.
     pub fn clock_differs_by(&self) -> Option<Duration> {
         let health = lock(&self.health);
         let (beat, heard_ms) = health.beat.as_ref().filter(|(beat, _)| beat.now_ms > 0)?;
         Some(Duration::from_millis(beat.now_ms.abs_diff(*heard_ms)))
     }
 
-    /// The digest of the announcements it knows, from its last heartbeat; `None`: it sent none.
+    /// Returns the announcements digest from the peer's last heartbeat, or `None` if it sent none.
     pub fn announcements_digest(&self) -> Option<u64> {
         let health = lock(&self.health);
         health.beat.as_ref().map(|(beat, _)| beat.announcements_digest).filter(|it| *it != 0)
     }
 
-    /// It said this of itself when it was asked.
+    /// Records a heartbeat that the peer sent in response to a query.
     pub fn answered(&self, beat: Beat) {
         lock(&self.health).beat = Some((beat, clock::now_ms()));
     }
 
-    /// Sends a request that carries about `bytes`, and waits for the answer until `deadline`.
+    /// Sends a call of approximately `bytes` bytes on the request lane, and waits for the response
+    /// until `deadline`.
     pub async fn call(
         &self,
         body: call::Body,
@@ -293,7 +303,7 @@ impl Peer {
         self.call_on(Lane::Requests, body, bytes, deadline).await
     }
 
-    /// The same of a call that goes by `lane`.
+    /// Sends a call like [`Self::call`], on the given lane.
     pub async fn call_on(
         &self,
         lane: Lane,
@@ -305,8 +315,8 @@ impl Peer {
             return Err(CallError::NotSent(self.why_not()));
         }
         use call::Body::{Coordinate, Hint, Merge, Read};
-        // Of the others some wait for nothing and some for much: they say nothing of how quick the
-        // peer is with requests.
+        // Other call types are either instantaneous or long-running, so they do not reflect the
+        // peer's request latency.
         let is_request = lane == Lane::Requests;
         let is_telling = is_request && matches!(body, Coordinate(_) | Hint(_) | Merge(_) | Read(_));
         let is_read = is_request && matches!(body, Read(_));
@@ -322,18 +332,19 @@ impl Peer {
         outcome
     }
 
-    /// Whether it has only just been made a member, and is linked to in a moment.
+    /// Returns whether the peer has only just become a member and its first link is still being
+    /// established.
     pub fn is_new(&self) -> bool {
         !self.ever_usable.load(Ordering::Relaxed) && self.made.elapsed() < NEW_FOR
     }
 
-    /// Ends its links: another has its place, or none.
+    /// Closes the peer's links because it was removed or replaced by an entry with a new address.
     pub fn retire(&self) {
         self.usable.store(false, Ordering::Relaxed);
         self.retired.cancel();
     }
 
-    /// It said something on the link for requests.
+    /// Marks the peer as usable after a message on its request link.
     pub fn came_up(&self) {
         self.ever_usable.store(true, Ordering::Relaxed);
         self.late.store(false, Ordering::Relaxed);
@@ -346,14 +357,15 @@ impl Peer {
         }
     }
 
-    /// It has been silent for so long: passed over until it says anything.
+    /// Marks the peer as unusable after `silent` without a response, until it next sends a message.
     pub fn fell_silent(&self, silent: Duration) {
         if self.usable.swap(false, Ordering::Relaxed) {
-            lock(&self.health).why = format!("silent for {} ms", silent.as_millis());
+            lock(&self.health).why = format!("did not respond for {} ms", silent.as_millis());
         }
     }
 
-    /// Its link for requests broke, or could not be made. Returns whether there was one.
+    /// Records that the request link failed or could not be opened. Returns whether a link had been
+    /// established.
     pub fn broke(&self, why: &str) -> bool {
         self.usable.store(false, Ordering::Relaxed);
         self.gone.notify_waiters();
@@ -362,12 +374,12 @@ impl Peer {
         std::mem::take(&mut health.connected_ms) != 0
     }
 
-    /// What tells apart what it knows of the layouts, by its own last word.
+    /// Returns the digest of the layout history that the peer last reported.
     pub fn history(&self) -> Option<u64> {
         Some(self.history.load(Ordering::Relaxed)).filter(|digest| *digest != 0)
     }
 
-    /// It named its layout.
+    /// Records the layout and history digest from a message's stamp.
     pub fn names_layout(&self, stamp: &Stamp) {
         self.history.store(stamp.history, Ordering::Relaxed);
         let mut health = lock(&self.health);

@@ -1,4 +1,4 @@
-//! Who is up, by this node's opinion, and how they are by their own last words.
+//! Summarizes which members are up, according to this node, and the status that they last reported.
 
 use super::liveness::state_to_wire;
 use super::peer::Peer;
@@ -9,7 +9,7 @@ use kvd_core::membership::liveness::State;
 use proto::v1::NodeState;
 use std::collections::BTreeSet;
 
-/// Whether a member is up, as this node sees it.
+/// Returns the liveness state of a member, as this node sees it.
 pub fn state_of(node: &Node, cluster: &Cluster, uid: Uid) -> NodeState {
     match cluster.peers.get(&uid) {
         _ if uid == node.uid => NodeState::Up,
@@ -18,7 +18,7 @@ pub fn state_of(node: &Node, cluster: &Cluster, uid: Uid) -> NodeState {
     }
 }
 
-/// Nodes with a part in the cluster that are up, by this node's opinion.
+/// Returns the members of the active layouts that this node considers up or suspect.
 pub fn up(node: &Node, cluster: &Cluster) -> BTreeSet<Uid> {
     let is_up = |uid: &Uid| {
         let state = node.opinions.of(*uid).state;
@@ -27,7 +27,8 @@ pub fn up(node: &Node, cluster: &Cluster) -> BTreeSet<Uid> {
     cluster.history.members().iter().map(|member| member.uid).filter(is_up).collect()
 }
 
-/// How nodes that are `up` are, by their own last words.
+/// Classifies the nodes in `up` by their last reported status: read eligibility, full disk and
+/// draining.
 pub fn present(node: &Node, cluster: &Cluster, up: BTreeSet<Uid>) -> Present {
     let those = |own: bool, said: fn(&Peer) -> bool| {
         let is_so = |uid: &Uid| cluster.peers.get(uid).map_or(own, |peer| said(peer));

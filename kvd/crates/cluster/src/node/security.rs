@@ -1,4 +1,4 @@
-//! What secures a node: its certificates, who may do what, and what operators did.
+//! A node's security state: its certificates, access control list and audit log.
 
 use arc_swap::ArcSwap;
 use kvd_net::access::Access;
@@ -12,25 +12,26 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// What secures a node.
+/// The security configuration of a node.
 pub struct Security {
-    /// Its certificates; none: connections are in the clear.
+    /// The TLS configuration, or `None` if connections are plaintext.
     pub tls: Option<Arc<Tls>>,
-    /// Which client may do what.
+    /// The access control list for clients.
     pub access: ArcSwap<Access>,
-    /// The file that says so.
+    /// The file from which the access control list is loaded.
     pub access_file: Option<PathBuf>,
-    /// What operators did here.
+    /// The audit log of administrative actions on this node.
     pub audit: Audit,
-    /// How long a connection to another node lasts before it is made anew.
+    /// The age at which a connection to a peer is replaced.
     pub link_age: Duration,
-    /// The address that connections to other nodes come from; none: whichever the system takes.
+    /// The source address for connections to peers, or `None` to let the operating system choose.
     outgoing: Option<IpAddr>,
     read_at_ms: AtomicU64,
 }
 
 impl Security {
-    /// Of certificates and rights read just now. Connections last `age_max`.
+    /// Creates the state from freshly loaded certificates and permissions. `age_max` is the maximum
+    /// connection age.
     pub fn new(
         tls: Option<Arc<Tls>>,
         (access, access_file): (Access, Option<PathBuf>),
@@ -43,32 +44,32 @@ impl Security {
             access: ArcSwap::from_pointee(access),
             access_file,
             audit: Audit::new(data_dir),
-            // Before the other side would end it.
+            // Replace links before the peer would close them for age.
             link_age: age_max / 2,
             outgoing,
             read_at_ms: AtomicU64::new(clock::now_ms()),
         }
     }
 
-    /// How this node connects to the one at `address`.
+    /// Returns the settings for connecting to the peer at `address`.
     pub fn dial(&self, address: &str) -> Dial {
         let tls = self.tls.as_ref().map(|tls| tls.now().client.clone());
         Dial { tls, from: self.outgoing_to(address) }
     }
 
-    /// Where a connection to `address` comes from. A name is left to the system, since it may lead to
-    /// addresses of another family, and so is an address of one.
+    /// Returns the source address for a connection to `address`. The operating system chooses if
+    /// `address` belongs to another address family, or is a host name and so might.
     fn outgoing_to(&self, address: &str) -> Option<IpAddr> {
         let to: SocketAddr = address.parse().ok()?;
         self.outgoing.filter(|from| from.is_ipv4() == to.is_ipv4())
     }
 
-    /// When the files were last read, Unix milliseconds.
+    /// Returns when the TLS and access files were last loaded, in Unix milliseconds.
     pub fn read_at_ms(&self) -> u64 {
         self.read_at_ms.load(Ordering::Relaxed)
     }
 
-    /// They were read again.
+    /// Records that the TLS and access files were just reloaded.
     pub fn was_read(&self) {
         self.read_at_ms.store(clock::now_ms(), Ordering::Relaxed);
     }

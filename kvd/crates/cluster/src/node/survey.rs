@@ -1,4 +1,5 @@
-//! Asking the same of every member, or of one: what operators start, and how it is going.
+//! Sends the same admin call to one member or to all members, to start a task or query its
+//! progress.
 
 use super::{Cluster, Node, deadline};
 use kvd_core::placement::layout::Member;
@@ -7,9 +8,9 @@ use kvd_runtime::clock;
 use proto::v1::{answer, call};
 use std::sync::Arc;
 
-/// Asks the member of this name, or with an empty name every member, who leaves too as long as it has
-/// anything; this node answers with `here`. An answer or, in words, why there is none, for each, by
-/// name.
+/// Sends a call to the member called `named`, or to all members if it is empty, including leaving
+/// members that still hold data. `local` produces this node's response. Returns each member's
+/// response or error text, sorted by name.
 pub async fn ask<T>(
     node: &Arc<Node>,
     named: &str,
@@ -31,7 +32,7 @@ pub async fn ask<T>(
     Ok(ask_each(&cluster, members.iter(), body, here, understand).await)
 }
 
-/// Asks everybody who has a part, who joins and who leaves too.
+/// Sends a call to every member of the active layouts, including those that are joining or leaving.
 pub async fn ask_parties<T>(
     node: &Arc<Node>,
     cluster: &Cluster,
@@ -40,7 +41,8 @@ pub async fn ask_parties<T>(
     understand: impl Fn(answer::Body) -> Option<T>,
 ) -> Vec<(String, Result<T, String>)> {
     let parties = cluster.history.members();
-    // One that others left out is asked by nobody; it still knows itself.
+    // Skip members that have no peer entry. A node that the others have dropped still includes
+    // itself.
     let known =
         |member: &&Member| cluster.peers.contains_key(&member.uid) || member.uid == node.uid;
     ask_each(cluster, parties.iter().filter(known), body, here, understand).await
@@ -59,7 +61,7 @@ async fn ask_each<'a, T>(
         async move {
             let Some(peer) = peer else { return (member.name.clone(), Ok(here())) };
             let outcome = match peer.call(body, 0, deadline(clock::now(), 0)).await {
-                Ok(answer) => understand(answer).ok_or_else(|| "answered something else".into()),
+                Ok(answer) => understand(answer).ok_or_else(|| "sent an unexpected response type".into()),
                 Err(error) => Err(error.text()),
             };
             (member.name.clone(), outcome)

@@ -1,4 +1,4 @@
-//! What several messages carry, as it travels.
+//! Conversions between internal types and the protobuf types that several messages share.
 
 use bytes::Bytes;
 use kvd_core::id::{Incarnation, KeyspaceId, LayoutId};
@@ -9,46 +9,47 @@ use kvd_core::value::Codec;
 use kvd_net::errors::{self, Failure};
 use proto::v1::{self, Compression, LayoutRef, NodeStart};
 
-/// The version every node tells.
+/// Returns the kvd version that this node reports.
 pub fn version() -> String {
     env!("CARGO_PKG_VERSION").to_owned()
 }
 
-/// A key of the keyspace a peer named by id. The peer may know a keyspace this node does not yet.
+/// Builds a key from a peer's keyspace ID and key bytes. The keyspace may not be known to this node
+/// yet.
 pub fn key_from_peer(keyspace: u64, key: Bytes) -> Result<Key, Failure> {
     Key::new(KeyspaceId(keyspace), key).map_err(|error| errors::key(&error))
 }
 
-/// The id of a layout that a message names; `None`: it names none.
+/// Parses a layout ID. Returns `None` if it is absent or malformed.
 pub fn layout_id(bytes: &[u8]) -> Option<LayoutId> {
     bytes.try_into().map(LayoutId::from_bytes).ok()
 }
 
-/// A layout's name.
+/// Returns the ID and depth that identify a layout.
 pub fn layout_ref(layout: &Layout) -> LayoutRef {
     LayoutRef { id: layout.id().to_bytes().to_vec().into(), depth: layout.depth() }
 }
 
-/// A start of a node.
+/// Converts a node's start to its wire form.
 pub fn start_to_wire(start: Start) -> NodeStart {
     let Start { count, incarnation, recovered, knows_loss } = start;
     NodeStart { count, incarnation: incarnation.to_bytes().to_vec().into(), recovered, knows_loss }
 }
 
-/// The same, read; nothing if it is malformed.
+/// Parses a node's start. Returns `None` if it is absent or malformed.
 pub fn start_from_wire(start: Option<&NodeStart>) -> Option<Start> {
     let NodeStart { count, incarnation, recovered, knows_loss } = start?;
     let incarnation = Incarnation::from_slice(incarnation)?;
     Some(Start { count: *count, incarnation, recovered: *recovered, knows_loss: *knows_loss })
 }
 
-/// Whether two messages of a node tell the same start of it.
+/// Returns whether two messages from a node report the same start.
 pub fn is_same_start(start: Option<&NodeStart>, other: Option<&NodeStart>) -> bool {
     let name = |start: &NodeStart| (start.count, start.incarnation.clone());
     start.map(name) == other.map(name)
 }
 
-/// A keyspace.
+/// Converts a keyspace to its wire form.
 pub fn keyspace_to_wire(keyspace: &Keyspace) -> v1::Keyspace {
     let compression = match keyspace.compression {
         None => Compression::Off,
@@ -79,7 +80,7 @@ pub fn keyspace_to_wire(keyspace: &Keyspace) -> v1::Keyspace {
     }
 }
 
-/// A keyspace as a client describes it; zeros stand for the usual.
+/// Validates and converts a keyspace definition from a client. Zero values select the defaults.
 pub fn keyspace_from_wire(asked: v1::Keyspace) -> Result<Keyspace, Failure> {
     let compression = match asked.compression() {
         Compression::Unspecified | Compression::Off => None,
@@ -92,21 +93,23 @@ pub fn keyspace_from_wire(asked: v1::Keyspace) -> Result<Keyspace, Failure> {
             Conflicts::Never
         }
         Ok(v1::Conflicts::Newest) if is_linearizable => {
-            let why = "in a linearizable keyspace no two writes are of one time";
-            return Err(errors::argument("the keyspace cannot be made", why));
+            let why = "last-write-wins does not apply to a linearizable keyspace, which has no \
+                 concurrent writes";
+            return Err(errors::argument("cannot create the keyspace", why));
         }
         Ok(v1::Conflicts::Unspecified | v1::Conflicts::Siblings) => Conflicts::Siblings,
         Ok(v1::Conflicts::Newest) => Conflicts::Newest,
         Err(_) => {
             return Err(errors::argument(
-                "the keyspace cannot be made",
-                "this kvd does not know its way with conflicts: upgrade the node",
+                "cannot create the keyspace",
+                "this version of kvd does not support the requested conflict resolution policy; \
+                 upgrade the node",
             ));
         }
     };
     let usual = |asked: u32, usual: u32| {
         let asked = if asked == 0 { usual } else { asked };
-        u8::try_from(asked).unwrap_or(u8::MAX) // refused below, as any number above N
+        u8::try_from(asked).unwrap_or(u8::MAX) // rejected below, like any other out-of-range value
     };
     let n = usual(asked.n, 3);
     let majority = u32::from(n) / 2 + 1;
@@ -142,7 +145,7 @@ pub fn keyspace_from_wire(asked: v1::Keyspace) -> Result<Keyspace, Failure> {
     Ok(keyspace)
 }
 
-/// A keyspace's mode.
+/// Converts a keyspace mode to its wire form.
 pub fn mode_to_wire(mode: Mode) -> v1::Mode {
     match mode {
         Mode::Sloppy => v1::Mode::Sloppy,
@@ -150,7 +153,7 @@ pub fn mode_to_wire(mode: Mode) -> v1::Mode {
     }
 }
 
-/// The mode that is asked for, or else the one there is `now`.
+/// Returns the requested mode, or `current` if none is specified.
 pub fn mode_from_wire(asked: Option<i32>, now: Mode) -> Mode {
     match asked.map(v1::Mode::try_from) {
         Some(Ok(v1::Mode::Sloppy)) => Mode::Sloppy,
@@ -159,8 +162,8 @@ pub fn mode_from_wire(asked: Option<i32>, now: Mode) -> Mode {
     }
 }
 
-/// N, R or W that is asked for, or else the one there is `now`. One that is too large is refused by
-/// [`Keyspace::check`].
+/// Returns the requested N, R or W, or `current` if none is specified. A value that is too large is
+/// rejected later by [`Keyspace::check`].
 pub fn count_from_wire(asked: Option<u32>, now: u8) -> u8 {
     asked.map_or(now, |asked| u8::try_from(asked).unwrap_or(u8::MAX))
 }

@@ -1,4 +1,5 @@
-//! A replica of a register is asked to promise or take something: this node, or another.
+//! The Paxos acceptor: sends prepare and accept requests to a replica, local or remote, and handles
+//! those that peers send.
 
 use super::wire_layout;
 use crate::membership::exchange;
@@ -19,21 +20,22 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
-/// What a replica answers that did as it was asked.
+/// An acceptor's response to a successful prepare or accept.
 #[derive(Clone, Debug)]
 pub struct Told {
-    /// What it had taken before.
+    /// The state that the acceptor had previously accepted.
     pub register: Register,
-    /// How often it had been started.
+    /// The number of times that the acceptor's node has started.
     pub starts: u64,
     /// See [`kvd_storage::Store::collected_through`].
     pub collected: u64,
 }
 
-/// Of which promises something was made that is to be taken: who promised, and how often it had been started then.
+/// The promises that a proposal is based on: each acceptor that promised, with its start count at
+/// the time.
 pub type Promises = BTreeMap<Uid, u64>;
 
-/// Asks a replica of a key. `known`: what the proposer knows of the layouts.
+/// Sends a prepare or accept to one replica of a key. `known` holds the proposer's layouts.
 pub async fn ask(
     node: &Arc<Node>,
     (cluster, known): (&Cluster, &Known),
@@ -45,7 +47,7 @@ pub async fn ask(
     if on == node.uid {
         return here(node, on, key, (ask, promises), known).await.map_err(CallError::Refused);
     }
-    let peer = cluster.peers.get(&on).ok_or_else(|| CallError::NotSent("is no member".into()))?;
+    let peer = cluster.peers.get(&on).ok_or_else(|| CallError::NotSent("is not a cluster member".into()))?;
     let (ballot, object, next) = match &ask {
         Ask::Promise(ballot) => (ballot, Bytes::new(), None),
         Ask::Take { ballot, register, next } => {
@@ -76,11 +78,11 @@ pub async fn ask(
             let register = register(object).map_err(|error| CallError::Lost(error.what))?;
             Ok(Ok(Told { register, starts, collected }))
         }
-        _ => Err(CallError::Lost("answered something else".into())),
+        _ => Err(CallError::Lost("sent an unexpected response type".into())),
     }
 }
 
-/// The register in a message.
+/// Decodes a register from a message. Empty bytes mean an unwritten register.
 pub fn register(object: Bytes) -> Result<Register, Failure> {
     if object.is_empty() {
         return Ok(Register::default());
@@ -88,10 +90,10 @@ pub fn register(object: Bytes) -> Result<Register, Failure> {
     let object = Object::decode(object);
     object
         .map(Register::of)
-        .map_err(|error| errors::argument("the object is damaged", error.to_string()))
+        .map_err(|error| errors::argument("failed to decode the object", error.to_string()))
 }
 
-/// The same, to be sent.
+/// Encodes a register for a message. An unwritten register becomes empty bytes.
 pub fn encoded(register: &Register) -> Bytes {
     match register.object().clock().is_empty() {
         true => Bytes::new(),
@@ -99,12 +101,12 @@ pub fn encoded(register: &Register) -> Bytes {
     }
 }
 
-/// Answers a peer that asks this node.
+/// Handles a prepare or accept from a peer.
 pub async fn asked(node: &Arc<Node>, from: Uid, it: DecideCall) -> Result<answer::Body, Failure> {
     let key = key_from_peer(it.keyspace, it.key)?;
-    let bad = |why: &str| errors::argument("the question is not understood", why);
-    let ballot = from_wire(&it.ballot.ok_or_else(|| bad("it has no ballot"))?);
-    let newest = layout_id(&it.layout_id).ok_or_else(|| bad("it names no layout"))?;
+    let bad = |why: &str| errors::argument("invalid Paxos request", why);
+    let ballot = from_wire(&it.ballot.ok_or_else(|| bad("the ballot is missing"))?);
+    let newest = layout_id(&it.layout_id).ok_or_else(|| bad("the layout ID is missing"))?;
     let known = Known { newest, sets: it.sets.iter().filter_map(|id| layout_id(id)).collect() };
     let ask = match it.object.is_empty() {
         true => Ask::Promise(ballot),
@@ -133,7 +135,8 @@ async fn here(
     (ask, promises): (Ask, &Promises),
     known: &Known,
 ) -> Result<Result<Told, Refused>, Failure> {
-    // Before, and after: what is stored under a layout that is not in force any more does not count.
+    // Check the layout both before and after the write, because a write under a superseded layout
+    // must not count.
     check(node, from, key, known).await?;
     if !node.vote.is_given() {
         return Err(errors::no_vote());
@@ -144,7 +147,8 @@ async fn here(
         true => Some(starts),
         false => Some(cluster.peers.get(uid)?.seen()?.count),
     };
-    // Whoever has been started since may have lost what it had promised, and promised something else.
+    // An acceptor that has restarted since it promised may have lost that promise and made a
+    // conflicting one.
     if promises.iter().any(|(uid, then)| starts_of(uid).is_some_and(|now| now > *then)) {
         return Ok(Err(Refused(Ballot::default())));
     }
@@ -165,7 +169,8 @@ async fn here(
     Ok(decided.map(|register| Told { register, starts, collected }))
 }
 
-/// Whether this node is a replica of the key, and the proposer knows all others.
+/// Checks that this node is a replica of the key, and that the proposer knows all the other
+/// replicas.
 async fn check(node: &Arc<Node>, from: Uid, key: &Key, known: &Known) -> Result<(), Failure> {
     let cluster = node.cluster()?;
     let mut covers = cluster.covers(key, known);

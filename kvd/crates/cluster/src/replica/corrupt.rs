@@ -1,4 +1,4 @@
-//! Makes this node's damaged copies whole from the others: drives `kvd_core::repair::heal`.
+//! Repairs this node's corrupt copies from the other replicas. Drives `kvd_core::repair::heal`.
 
 use super::{ReplicaCopy, read_call, read_copy, read_on};
 use crate::node::lane::{CallError, Lane};
@@ -17,28 +17,28 @@ use proto::v1::ReadCall;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Once enough others were heard, the rest has so long: what a request stored with a smaller W than
-/// its keyspace's may be with one of them alone.
+/// Time to wait for the remaining replicas after enough have responded. A write that used a lower W
+/// than the keyspace's may exist on only one of them.
 const REST_PATIENCE: Duration = Duration::from_millis(50);
 
-/// Copies healed at once, at most. So many objects are in memory.
+/// Maximum number of copies repaired concurrently, which bounds the objects held in memory.
 const KEYS_MAX: usize = 16;
 
-/// Copies for which the other replicas have one deadline together.
+/// Number of keys in a background repair that share one deadline.
 const AT_ONCE: usize = 64;
 
-/// How long healing may take, if the answer is wanted until then: half of it, so that time is left to
-/// say why it came to nothing.
+/// Returns the deadline for a repair within a request: half of the remaining time, which leaves
+/// time to report a failure.
 pub fn patience(deadline: Instant) -> Instant {
     let now = clock::now();
     now + deadline.saturating_duration_since(now) / 2
 }
 
-/// This node's copy of a key, healed first if it is damaged or partial. It is still partial, and
-/// empty, if nobody has anything of the key.
+/// Returns the local copy of a key, repairing it first if it is corrupt or partial. The result is
+/// empty and still partial if no other node has the key.
 ///
 /// # Errors
-/// `RECORD_BAD`: too few others answered.
+/// Returns `RECORD_BAD` if too few other replicas responded.
 pub async fn copy(
     node: &Arc<Node>,
     key: &Key,
@@ -53,7 +53,7 @@ pub async fn copy(
     };
     let cluster = node.cluster()?;
     let others = Others::of(node.uid, &cluster.history, key.keyspace(), key.token());
-    let Some(others) = others else { return Ok(Object::damaged()) }; // its keyspace was dropped
+    let Some(others) = others else { return Ok(Object::damaged()) }; // the keyspace was dropped
     let mut healing = Healing::new(&others, left);
     let counted = others.counted.iter().map(|uid| (*uid, Some(others.under)));
     let asked = counted.chain(others.besides.iter().map(|uid| (*uid, None)));
@@ -75,23 +75,24 @@ pub async fn copy(
             let synced = node.store.make_whole(key.clone(), join).await;
             let synced = synced.map_err(|_| errors::storage_dropped())?;
             synced.map_err(|error| store_failure(&error))?;
-            tracing::info!(key = %shown, "a damaged copy is whole again");
+            tracing::info!(key = %shown, "repaired corrupt record from other replicas");
             let copy = node.store.read(key).map_err(|error| store_failure(&error))?;
             Ok(copy.unwrap_or_default())
         }
         Healed::Lost => {
-            tracing::error!(key = %shown, "a copy is damaged, and no other node has anything of the key");
+            tracing::error!(key = %shown, "cannot repair corrupt record: no other node has this key");
             Ok(Object::damaged())
         }
         Healed::Waits(silent) => {
             let silent = cluster.names_of(&silent).join(", ");
-            Err(errors::damaged(format!("to be healed it needs an answer of {silent}")))
+            Err(errors::damaged(format!("repairing it requires a response from {silent}")))
         }
     }
 }
 
-/// One replica's copy as [`read_copy`] reads it, healed first if it is damaged or partial. It is still partial if nobody else has
-/// anything of the key, or if too few answer and it was written to since.
+/// Reads a replica's copy like [`read_copy`], repairing it first if it is corrupt or partial. The
+/// result is still partial if no other node has the key, or if too few replicas respond and the key
+/// was written after the corruption.
 pub async fn read_healed(
     node: &Arc<Node>,
     cluster: &Cluster,
@@ -122,8 +123,8 @@ pub async fn read_healed(
     }
 }
 
-/// Heals many in the background; returns each as [`copy`] does. The other replicas have one deadline for
-/// `AT_ONCE` of them together.
+/// Repairs copies over the bulk lane, and returns a result for each as [`repair_copy`] does. Every
+/// `BATCH_KEYS` keys share one deadline.
 pub async fn in_background(node: &Arc<Node>, keys: &[Key]) -> Vec<Result<Object, Failure>> {
     let mut copies = Vec::with_capacity(keys.len());
     for keys in keys.chunks(AT_ONCE) {
@@ -132,7 +133,7 @@ pub async fn in_background(node: &Arc<Node>, keys: &[Key]) -> Vec<Result<Object,
     copies
 }
 
-/// Heals several; returns each as [`copy`] does.
+/// Repairs several copies, and returns a result for each as [`repair_copy`] does.
 pub async fn all(
     node: &Arc<Node>,
     keys: &[Key],
@@ -146,7 +147,8 @@ pub async fn all(
     copies
 }
 
-/// What another node has of the key, and whether that counts; nothing if it does not say.
+/// Fetches another node's copy of the key and whether it counts toward the repair quorum. The
+/// result is `None` if the node does not respond.
 async fn ask(
     node: &Arc<Node>,
     cluster: &Cluster,

@@ -1,4 +1,4 @@
-//! What a peer is answered that reads or writes this node's copy of a key.
+//! Handles calls from peers that read or write this node's copy of a key.
 
 use super::{corrupt, keep_hint_here, kept_for_homes};
 use crate::membership::exchange;
@@ -19,9 +19,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-/// This node's copy, or what it keeps of the key for others. Refused if the asker reads it as a
-/// replica that it is not any more; `None`: the asker knows a layout that this node does not, or the
-/// copy is to be healed first.
+/// Responds to a read with the local copy of a key, or with the hints stored for it. Fails if this
+/// node no longer serves reads under the caller's layout. Returns `None` if the read needs the slow
+/// path, because the caller has a newer layout or the copy must be repaired first.
 pub fn read(
     node: &Node,
     cluster: &Cluster,
@@ -36,7 +36,8 @@ pub fn read(
         let object = kept.map(|object| object.encode().into()).unwrap_or_default();
         return Some(Ok(answer::Body::Read(ReadAnswer { object, ..ReadAnswer::default() })));
     }
-    // Before it is read: a vote given back meanwhile is not this copy's.
+    // Check before reading, because eligibility that is restored during the read does not apply to
+    // this copy.
     let no_vote = !node.vote.is_given();
     let copy = match ask.outline {
         true => node.store.read_outlined(&key),
@@ -53,7 +54,8 @@ pub fn read(
         Err(StoreError::BadRecord) if ask.heal => return None,
         Err(error) => return Some(Err(store_failure(&error))),
     }
-    // After it is read: what was closed meanwhile may have been written to elsewhere.
+    // Check after reading, because once this replica is closed for reads, newer writes may exist
+    // only elsewhere.
     let now = node.cluster().ok()?;
     let may_read = |under| now.history.may_read(node.uid, under, key.keyspace(), key.token());
     match layout_id(&ask.layout_id).map(may_read) {
@@ -65,7 +67,8 @@ pub fn read(
     Some(Ok(answer::Body::Read(answer)))
 }
 
-/// The same once the layout is known and the copy healed, as far as may be.
+/// Responds to a read like [`read`], after fetching the caller's layout and repairing the copy
+/// where possible.
 pub async fn read_later(
     node: &Arc<Node>,
     from: Uid,
@@ -94,8 +97,8 @@ pub async fn read_later(
     }
 }
 
-/// Merges what one message brings, each with the id of its call, into this node's copies: together, so that they
-/// wait for the disk once.
+/// Merges all objects from one message into the local copies as a batch, so that they share one
+/// disk sync. Each request and result is paired with its call ID.
 pub async fn merge_all(
     node: &Arc<Node>,
     from: Uid,
@@ -115,7 +118,7 @@ pub async fn merge_all(
         }
         let key = key_from_peer(ask.keyspace, std::mem::take(&mut ask.key));
         let object = Object::decode(std::mem::take(&mut ask.object))
-            .map_err(|error| errors::argument("the object is damaged", error.to_string()));
+            .map_err(|error| errors::argument("failed to decode the object", error.to_string()));
         match key.and_then(|key| Ok((key, object?))) {
             Ok((key, object)) => {
                 node.leases.note_copy(&key, &object);
@@ -134,7 +137,7 @@ pub async fn merge_all(
             Ok(()) => is_right(node, from, &key, &ask).await,
             Err(failure) => Err(failure.clone()),
         };
-        // Of two of one rank the dot decides, as in the merge.
+        // The dot breaks ties between equal ranks, as it does in the merge.
         let newer = sent.and_then(|sent| node.store.newest(&key).filter(|there| *there > sent));
         let newest = newer.map_or(0, |(rank, _)| rank.0);
         let stored = MergeAnswer { newest, needs_object: false };
@@ -154,7 +157,7 @@ fn merge_outline(
 ) -> Result<impl Future<Output = Result<answer::Body, Failure>>, Failure> {
     let key = key_from_peer(ask.keyspace, ask.key.clone())?;
     let outline = Outline::decode(ask.outline.clone())
-        .map_err(|error| errors::argument("the outline is corrupt", error.to_string()))?;
+        .map_err(|error| errors::argument("failed to decode the object metadata", error.to_string()))?;
     let (merged, synced) = node.store.merge_outline(key.clone(), outline);
     Ok(async move {
         let needs_object = !from_store(merged).await?;
@@ -171,8 +174,9 @@ async fn from_store<T>(answer: Answer<T>) -> Result<T, Failure> {
     answer.await.map_err(|_| errors::storage_dropped())?.map_err(|error| store_failure(&error))
 }
 
-/// Whether what was merged is where it is looked for. Asked once it is stored: a layout learned before that may
-/// have this copy read elsewhere already.
+/// Checks that a merged object is stored where reads will look for it. This must run after the
+/// write, because a layout learned before the write completed may already have moved reads
+/// elsewhere.
 async fn is_right(node: &Arc<Node>, from: Uid, key: &Key, ask: &MergeCall) -> Result<(), Failure> {
     let cluster = node.cluster()?;
     let is_foreign = cluster.history.is_foreign(node.uid, key.keyspace(), key.token());
@@ -190,7 +194,8 @@ async fn is_right(node: &Arc<Node>, from: Uid, key: &Key, ask: &MergeCall) -> Re
             return Err(errors::write_stale());
         }
     } else if is_foreign {
-        // It may be giving up its copies, and this one with them: whoever has it is not rid of it.
+        // This node may be dropping its copies, including this one, so the sender must keep its
+        // own.
         return Err(errors::layout_stale());
     }
     Ok(())
@@ -199,11 +204,12 @@ async fn is_right(node: &Arc<Node>, from: Uid, key: &Key, ask: &MergeCall) -> Re
 pub async fn keep_hint(node: &Node, ask: HintCall) -> Result<answer::Body, Failure> {
     let key = key_from_peer(ask.keyspace, ask.key)?;
     let home = Uid::from_slice(&ask.home_uid)
-        .ok_or_else(|| errors::argument("the hint is for nobody", "a uid has 16 bytes"))?;
+        .ok_or_else(|| errors::argument("invalid hint target", "a node UID must be 16 bytes"))?;
     let object = Object::decode(ask.object)
-        .map_err(|error| errors::argument("the object is damaged", error.to_string()))?;
+        .map_err(|error| errors::argument("failed to decode the object", error.to_string()))?;
     keep_hint_here(node, home, &key, object).await?;
-    // Once it is stored: what was kept before is passed on.
+    // Check after storing, because a leaving node only hands off the hints that it had stored
+    // before.
     if node.is_leaving() {
         return Err(errors::layout_stale());
     }

@@ -1,5 +1,5 @@
-//! What a peer is answered that reads or writes this node's copies of many keys at once: as long as no copies
-//! move, and all is well with them. For the rest it asks key by key.
+//! Handles calls from peers that read or write many keys at once. These calls succeed only outside
+//! layout transitions and for intact copies. Otherwise the peer falls back to one call per key.
 
 use crate::node::Node;
 use crate::node::wire::{key_from_peer, layout_id};
@@ -15,24 +15,24 @@ use proto::v1::{MergeManyAnswer, MergeManyCall, ReadManyAnswer, ReadManyCall, an
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Bytes of copies in one answer, at most, unless it is a single one.
+/// Maximum total size of the copies in one response. A single larger copy is still returned.
 const ANSWER_BYTES: usize = 3 * 1024 * 1024;
 
-/// Whether this is the one layout that counts here.
+/// Returns whether `id` is the only active layout on this node.
 fn is_the_layout(node: &Node, id: Option<LayoutId>) -> bool {
     node.cluster().is_ok_and(|now| now.history.is_settled() && id == Some(now.layout.id()))
 }
 
-/// Merges objects into this node's copies, and waits until they are on disk.
+/// Merges objects into the local copies, and waits until they are durable.
 pub async fn merge(node: &Arc<Node>, ask: MergeManyCall) -> Result<answer::Body, Failure> {
     let layout = layout_id(&ask.layout_id);
     if !is_the_layout(node, layout) {
         return Err(errors::write_stale());
     }
     if ask.keys.len() != ask.objects.len() {
-        return Err(errors::argument("the objects are damaged", "there is not one for each key"));
+        return Err(errors::argument("invalid batch merge request", "the numbers of keys and objects differ"));
     }
-    let bad = |error: String| errors::argument("the object is damaged", error);
+    let bad = |error: String| errors::argument("failed to decode the object", error);
     let objects = ask.keys.into_iter().zip(ask.objects).map(|(key, object)| {
         let object = Object::decode(object).map_err(|error| bad(error.to_string()))?;
         Ok((key_from_peer(ask.keyspace, key)?, object))
@@ -42,7 +42,8 @@ pub async fn merge(node: &Arc<Node>, ask: MergeManyCall) -> Result<answer::Body,
     let ranked: Vec<_> = ranked.collect();
     let synced = node.store.merge_all(objects).await;
     synced.map_err(|_| errors::storage_dropped())?.map_err(|error| store_failure(&error))?;
-    // Once they are stored: what was learned before that may have them read elsewhere already.
+    // Check again after the write, because a layout learned in the meantime may already have moved
+    // reads elsewhere.
     if !is_the_layout(node, layout) {
         node.has_stray.store(true, Ordering::Relaxed);
         return Err(errors::write_stale());
@@ -54,7 +55,7 @@ pub async fn merge(node: &Arc<Node>, ask: MergeManyCall) -> Result<answer::Body,
     Ok(answer::Body::MergeMany(MergeManyAnswer { newest: newer.collect() }))
 }
 
-/// This node's copies of many keys.
+/// Responds to a peer's read of many keys with the local copies.
 pub async fn read(node: &Arc<Node>, ask: ReadManyCall) -> Result<answer::Body, Failure> {
     let keys = ask.keys.into_iter().map(|key| key_from_peer(ask.keyspace, key));
     let keys = keys.collect::<Result<Vec<Key>, Failure>>()?;
@@ -68,7 +69,7 @@ pub async fn read(node: &Arc<Node>, ask: ReadManyCall) -> Result<answer::Body, F
     Ok(answer::Body::ReadMany(ReadManyAnswer { objects: objects.await? }))
 }
 
-/// The same for this node itself.
+/// Reads the local copies of many keys for a request that this node coordinates.
 pub async fn read_here(
     node: &Arc<Node>,
     keys: Vec<Key>,
@@ -84,17 +85,17 @@ pub async fn read_here(
     .await
 }
 
-/// Copies of the first of these keys, as many as may be told at once; refused unless this node holds all it
-/// should, by the layout of who asks.
+/// Reads the copies of as many leading keys as fit in one response. Fails unless this node counts
+/// toward read quorums and `layout` is its only active layout.
 async fn copies<T: Send + 'static>(
     node: &Arc<Node>,
     keys: Vec<Key>,
     layout: Option<LayoutId>,
     read: impl Fn(&Node, &Key) -> Result<(usize, T), StoreError> + Send + 'static,
 ) -> Result<Vec<T>, Failure> {
-    let had_vote = node.vote.is_given(); // before they are read
+    let had_vote = node.vote.is_given(); // checked both before and after the reads
     let this = Arc::clone(node);
-    // Off the threads that serve requests: it may touch hundreds of cold records.
+    // Use a blocking thread, because this may read hundreds of uncached records.
     let walk = blocking::spawn(move || {
         let (mut found, mut bytes) = (Vec::with_capacity(keys.len()), 0);
         for key in keys {
@@ -107,9 +108,10 @@ async fn copies<T: Send + 'static>(
         }
         Ok(found)
     });
-    let found = walk.await.map_err(|_| errors::internal("reading many keys was broken off"))?;
+    let found = walk.await.map_err(|_| errors::internal("the batch read task was aborted"))?;
     let found = found.map_err(|error: StoreError| store_failure(&error))?;
-    // After they are read: what was closed meanwhile may have been written to elsewhere.
+    // Check after reading, because once this replica is closed for reads, newer writes may exist
+    // only elsewhere.
     match had_vote && node.vote.is_given() && is_the_layout(node, layout) {
         true => Ok(found),
         false => Err(errors::replica_closed()),

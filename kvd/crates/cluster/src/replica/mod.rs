@@ -36,8 +36,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
-/// Whether an error says that the layout has changed: with what is known by now, the same may
-/// succeed.
+/// Returns whether an error was caused by a layout change, so that a retry with the current layout
+/// may succeed.
 pub fn is_of_layout(error: &CallError) -> bool {
     use ErrorCode::{LayoutStale, ReplicaClosed};
     match error {
@@ -46,16 +46,17 @@ pub fn is_of_layout(error: &CallError) -> bool {
     }
 }
 
-/// One replica's copy of a key; an absent one is an empty object.
+/// One replica's copy of a key. A missing key is represented by an empty object.
 #[derive(Clone, Debug, Default)]
 pub struct ReplicaCopy {
-    /// What it holds.
+    /// The stored object.
     pub object: Object,
-    /// Whether that is all it should hold: not of a node that lost data, nor of a partial copy.
+    /// Whether the copy counts toward read quorums. It does not if it is partial or its node has
+    /// lost data.
     pub votes: bool,
 }
 
-/// What a node that is no replica of a key keeps of it for those who are.
+/// Reads the hints that a fallback node stores for a key, merged into one object.
 pub async fn read_hints(
     node: &Arc<Node>,
     cluster: &Cluster,
@@ -71,8 +72,8 @@ pub async fn read_hints(
     read_on(cluster, (Lane::Requests, on), ask, deadline).await
 }
 
-/// This node's own copy of a key, or another's, had by `lane`: a raw read, unmerged and unrepaired.
-/// `under`: as a replica of that layout, or refused; `None`: whatever it holds.
+/// Reads a replica's copy of a key as stored, without merging or repair, either locally or over
+/// `lane`. If `under` is set, the read fails unless the node still serves reads for that layout.
 pub async fn read_copy(
     node: &Arc<Node>,
     cluster: &Cluster,
@@ -82,7 +83,7 @@ pub async fn read_copy(
     deadline: Instant,
 ) -> Result<ReplicaCopy, CallError> {
     if on == node.uid {
-        let had_vote = node.vote.is_given(); // before it is read
+        let had_vote = node.vote.is_given(); // checked both before and after the read
         let object = node.store.read(key);
         let object = object.map_err(|error| CallError::Refused(store_failure(&error)))?;
         if under.is_some_and(|under| !may_read(node, key, under)) {
@@ -95,7 +96,7 @@ pub async fn read_copy(
     read_on(cluster, (lane, on), read_call(key, under), deadline).await
 }
 
-/// Whether this node, as a replica, may be read under the config that layout `under` has of a key.
+/// Returns whether this node may serve reads of `key` as a replica in layout `under`.
 fn may_read(node: &Node, key: &Key, under: LayoutId) -> bool {
     let Ok(cluster) = node.cluster() else { return false };
     let (keyspace, token) = (key.keyspace(), key.token());
@@ -122,11 +123,11 @@ async fn answer_of(
     ask: ReadCall,
     deadline: Instant,
 ) -> Result<ReadAnswer, CallError> {
-    let peer = cluster.peers.get(&on).ok_or_else(|| CallError::NotSent("is no member".into()))?;
+    let peer = cluster.peers.get(&on).ok_or_else(|| CallError::NotSent("is not a cluster member".into()))?;
     let bytes = ask.key.len();
     match peer.call_on(lane, call::Body::Read(ask), bytes, deadline).await? {
         answer::Body::Read(answer) => Ok(answer),
-        _ => Err(CallError::Lost("answered something else".into())),
+        _ => Err(CallError::Lost("sent an unexpected response type".into())),
     }
 }
 
@@ -135,7 +136,7 @@ fn copy_in(answer: ReadAnswer) -> Result<ReplicaCopy, CallError> {
     Ok(ReplicaCopy { object, votes: !answer.no_vote })
 }
 
-/// An object as a peer sends it; no bytes: it has none.
+/// Decodes an object from a peer. Empty bytes mean that the peer has no copy.
 fn object_in(bytes: Bytes) -> Result<Object, CallError> {
     match bytes.is_empty() {
         true => Ok(Object::default()),
@@ -144,18 +145,18 @@ fn object_in(bytes: Bytes) -> Result<Object, CallError> {
 }
 
 fn bad_copy(error: DecodeError) -> CallError {
-    CallError::Lost(format!("sent a copy that is {error}"))
+    CallError::Lost(format!("sent an invalid copy: {error}"))
 }
 
-/// What another replica says of its copy if the values come from elsewhere.
+/// A replica's response to a read whose values are fetched from another replica.
 pub enum Confirmed {
-    /// All of it, where that is as quick.
+    /// The full copy, which the replica sends when that costs no more than the metadata.
     Copy(ReplicaCopy),
-    /// All but the values, and whether it votes.
+    /// The object without its values, and whether the copy counts toward read quorums.
     Outline(Outline, bool),
 }
 
-/// Another replica's copy as [`corrupt::read_healed`] has it, or its outline.
+/// Reads a peer's copy like [`corrupt::read_with_repair`], but lets the peer omit the values.
 pub async fn confirm(
     cluster: &Cluster,
     on: Uid,
@@ -172,9 +173,10 @@ pub async fn confirm(
     Ok(Confirmed::Outline(outline, !answer.no_vote))
 }
 
-/// Sends an encoded object, by `lane`, to be merged into another replica's copy, and waits until it
-/// is on its disk. `known`: what the write knows of the layouts; refused, though it may be stored, if
-/// the replica knows of others that have to have it. `None`: no client's write.
+/// Sends an encoded object over `lane` to be merged into a peer's copy, and waits until it is
+/// durable there. For a client's write, `known` holds the coordinator's layouts, and the call fails
+/// if the peer knows of additional replicas, although the object may still be stored. It is `None`
+/// for repairs.
 pub async fn merge_on(
     cluster: &Cluster,
     (lane, on): (Lane, Uid),
@@ -186,8 +188,9 @@ pub async fn merge_on(
     write_on(cluster, (lane, on), key, (object, None), known, deadline).await.map(drop)
 }
 
-/// The same; returns the rank of what the replica has, if the newest wins there and that is newer.
-/// Given the object's `outline`, it sends that first, and the object only if the replica needs it.
+/// Merges an object into a peer's copy like [`merge_remote`]. In a last-write-wins keyspace,
+/// returns the rank of the peer's value if that is newer. If an `outline` is given, it is sent
+/// first, and the full object follows only if the peer needs it.
 pub async fn write_on(
     cluster: &Cluster,
     (lane, on): (Lane, Uid),
@@ -218,7 +221,8 @@ fn newer_rank(stored: &MergeAnswer) -> Option<Rank> {
     (stored.newest > 0).then_some(Rank(stored.newest))
 }
 
-/// The same of many keys, together, while no copies move; the ranks of what it has newer, if there is any.
+/// Merges the objects of several keys into a peer's copies in one call. Valid only outside layout
+/// transitions. Returns the rank of the peer's newer value for each key, or 0.
 pub async fn merge_many_on(
     cluster: &Cluster,
     on: Uid,
@@ -233,15 +237,15 @@ pub async fn merge_many_on(
         objects,
         layout_id: wire_layout(Some(cluster.layout.id())),
     });
-    let peer = cluster.peers.get(&on).ok_or_else(|| CallError::NotSent("is no member".into()))?;
+    let peer = cluster.peers.get(&on).ok_or_else(|| CallError::NotSent("is not a cluster member".into()))?;
     match peer.call(body, bytes, deadline).await? {
         answer::Body::MergeMany(merged) => Ok(merged.newest),
-        _ => Err(CallError::Lost("answered something else".into())),
+        _ => Err(CallError::Lost("sent an unexpected response type".into())),
     }
 }
 
-/// A replica's copies of many keys, as of one that holds all it should, while no copies move: of the first
-/// of them, as many as it can tell at once.
+/// Reads a peer's copies of several keys in one call. Valid only outside layout transitions, and
+/// only if the peer counts toward read quorums. The response may cover only a prefix of `keys`.
 pub async fn read_many_on(
     cluster: &Cluster,
     on: Uid,
@@ -254,14 +258,14 @@ pub async fn read_many_on(
         layout_id: wire_layout(Some(cluster.layout.id())),
     });
     let bytes = keys.iter().map(|key| key.bytes().len()).sum();
-    let peer = cluster.peers.get(&on).ok_or_else(|| CallError::NotSent("is no member".into()))?;
+    let peer = cluster.peers.get(&on).ok_or_else(|| CallError::NotSent("is not a cluster member".into()))?;
     match peer.call(body, bytes, deadline).await? {
         answer::Body::ReadMany(read) => read.objects.into_iter().map(object_in).collect(),
-        _ => Err(CallError::Lost("answered something else".into())),
+        _ => Err(CallError::Lost("sent an unexpected response type".into())),
     }
 }
 
-/// Has a fallback keep an encoded object for `home`, and waits until it is on its disk.
+/// Stores an encoded object on a fallback as a hint for `primary`, and waits until it is durable.
 pub async fn hint_on(
     cluster: &Cluster,
     on: Uid,
@@ -281,7 +285,7 @@ fn wire_layout(layout: Option<LayoutId>) -> Bytes {
     layout.map(|id| id.to_bytes().to_vec().into()).unwrap_or_default()
 }
 
-/// Sends a call that stores something, and waits until it is on disk there.
+/// Sends a merge or hint call, and waits until the peer has made it durable.
 async fn stored_on(
     cluster: &Cluster,
     (lane, on): (Lane, Uid),
@@ -289,15 +293,15 @@ async fn stored_on(
     bytes: usize,
     deadline: Instant,
 ) -> Result<MergeAnswer, CallError> {
-    let peer = cluster.peers.get(&on).ok_or_else(|| CallError::NotSent("is no member".into()))?;
+    let peer = cluster.peers.get(&on).ok_or_else(|| CallError::NotSent("is not a cluster member".into()))?;
     match peer.call_on(lane, body, bytes, deadline).await? {
         answer::Body::Merge(merged) => Ok(merged),
         answer::Body::Hint(_) => Ok(MergeAnswer::default()),
-        _ => Err(CallError::Lost("answered something else".into())),
+        _ => Err(CallError::Lost("sent an unexpected response type".into())),
     }
 }
 
-/// Keeps an object here for `home`, and waits until it is on disk.
+/// Stores an object locally as a hint for `primary`, and waits until it is durable.
 pub async fn keep_hint_here(
     node: &Node,
     home: Uid,
@@ -308,14 +312,14 @@ pub async fn keep_hint_here(
     synced.map_err(|_| errors::storage_dropped())?.map_err(|error| store_failure(&error))
 }
 
-/// Merges an object into this node's own copy, and waits until it is on disk.
+/// Merges an object into the local copy, and waits until it is durable.
 pub async fn merge_here(node: &Node, key: &Key, object: Object) -> Result<(), Failure> {
     node.leases.note_copy(key, &object);
     let synced = node.store.merge(key.clone(), object).await;
     synced.map_err(|_| errors::storage_dropped())?.map_err(|error| store_failure(&error))
 }
 
-/// The object kept here of a key for any of its homes: what this node, which is none, knows of it.
+/// Returns the merge of all hints that this node stores for a key, across all its primary replicas.
 pub fn kept_for_homes(node: &Node, cluster: &Cluster, key: &Key) -> Option<Object> {
     let held = node.store.hint_totals();
     if held.is_empty() {
@@ -333,7 +337,8 @@ pub fn kept_for_homes(node: &Node, cluster: &Cluster, key: &Key) -> Option<Objec
     Some(joined).filter(|joined| !joined.clock().is_empty())
 }
 
-/// Has the replicas of a key hold this, a write quorum of each set at least.
+/// Writes an object to the key's replicas. Fails unless a write quorum of every replica set stores
+/// it.
 pub async fn hand_over(
     node: &Arc<Node>,
     cluster: &Cluster,
@@ -342,7 +347,7 @@ pub async fn hand_over(
     until: Instant,
 ) -> Result<(), String> {
     let parties = preference::parties(&cluster.history, key.keyspace(), key.token(), None);
-    let Some(parties) = parties else { return Ok(()) }; // its keyspace was dropped
+    let Some(parties) = parties else { return Ok(()) }; // the keyspace was dropped
     let encoded: Bytes = object.encode().into();
     let sent = parties.homes.iter().map(|home| {
         let (key, encoded) = (key.clone(), encoded.clone());
@@ -367,6 +372,6 @@ pub async fn hand_over(
     };
     match parties.write.iter().all(met) {
         true => Ok(()),
-        false => Err("too few of its replicas took it".into()),
+        false => Err("too few replicas of the key acknowledged the write".into()),
     }
 }

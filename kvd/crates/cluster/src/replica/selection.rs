@@ -1,4 +1,4 @@
-//! Which replicas to contact first, and when to send a hedged request.
+//! Decides which replicas to contact first, and when to send a hedged request.
 
 use crate::node::peer::Peer;
 use crate::node::{Cluster, Node};
@@ -6,11 +6,11 @@ use kvd_core::id::Uid;
 use kvd_core::quorum::route::Rank;
 use std::time::Duration;
 
-/// A get turns to one more replica when those asked take four times their usual, but not sooner.
+/// Lower and upper bounds on the hedging delay, which is four times the usual latency.
 const HEDGE_MIN: Duration = Duration::from_millis(4);
 const HEDGE_MAX: Duration = Duration::from_millis(200);
 
-/// How good it is to ask a node, by how long it lately took.
+/// Ranks a node as a request target, based on its health and recent latency.
 pub fn rank(node: &Node, cluster: &Cluster, uid: Uid, took_us: impl Fn(&Peer) -> u64) -> Rank {
     match cluster.peers.get(&uid) {
         None if node.vote.is_given() => Rank::Here,
@@ -21,15 +21,17 @@ pub fn rank(node: &Node, cluster: &Cluster, uid: Uid, took_us: impl Fn(&Peer) ->
     }
 }
 
-/// When one replica more is asked: once the slowest of these homes that answer takes four times its usual.
+/// Returns the delay before a hedged request: four times the usual latency of the slowest usable
+/// node in `primaries`.
 pub fn hedge_after(cluster: &Cluster, homes: &[Uid], took_us: impl Fn(&Peer) -> u64) -> Duration {
     let peers = homes.iter().filter_map(|uid| cluster.peers.get(uid));
     let usual_us = peers.filter(|peer| peer.is_usable()).map(|peer| took_us(peer)).max();
     Duration::from_micros(usual_us.unwrap_or(0) * 4).clamp(HEDGE_MIN, HEDGE_MAX)
 }
 
-/// These take long to answer: until they say anything others come first, also to coordinate puts. Those a frozen
-/// node was given cannot soon be given to another, since it may make them yet.
+/// Marks nodes as late, so that other replicas are preferred until they respond, including as
+/// coordinators. That matters because a put forwarded to a frozen node cannot be retried elsewhere
+/// promptly, since the node may still apply it.
 pub fn take_long<'a>(cluster: &Cluster, nodes: impl IntoIterator<Item = &'a Uid>) {
     nodes.into_iter().filter_map(|uid| cluster.peers.get(uid)).for_each(|peer| peer.takes_long());
 }

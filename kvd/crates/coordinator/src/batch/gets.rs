@@ -1,4 +1,4 @@
-//! The gets of a batch.
+//! Executes the gets of a batch.
 
 use super::{CALL_KEYS_MAX, CONCURRENCY_MAX};
 use crate::response::{self, Purpose};
@@ -28,23 +28,24 @@ use proto::v1::{
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// A reply is not longer than this, unless it tells of a single key: clients of gRPC take 4 MiB unless they
-/// are told otherwise.
+/// Maximum size of a reply, unless it contains a single key. gRPC clients accept 4 MiB by default.
 const REPLY_BYTES: usize = 3 * 1024 * 1024;
 
-/// Longer than others are waited for, whatever it is that takes so long.
+/// The latency assumed for a peer without recent reads. It is high enough to select the maximum
+/// hedging delay.
 const LONG_US: u64 = 1_000_000;
 
-/// A key, and its place in the batch.
+/// A key and its index in the batch.
 type Asked = (usize, Key);
 
-/// What became of it.
+/// The index and outcome of one get.
 type Ended = (usize, GetOutcome);
 
-/// What this node told of the keys in these places; `None`: it did not.
+/// A replica's response: its UID, the indexes of the requested keys, and the copies, or `None` if
+/// the call failed.
 type Told = (Uid, Vec<usize>, Option<Vec<Object>>);
 
-/// Reads many keys of one keyspace as its gets do.
+/// Reads many keys of one keyspace with the same semantics as individual gets.
 struct Reader {
     purpose: Purpose,
     node: Arc<Node>,
@@ -104,11 +105,12 @@ impl Reader {
         GetManyReply { outcomes: outcomes.map(|(_, (_, outcome))| outcome).collect() }
     }
 
-    /// Who is asked for a key, if it can be asked for together with others.
+    /// Returns the replicas to read for a key, or `None` if the key cannot be read as part of a
+    /// batch.
     fn readers(&self, key: &Key) -> Option<Readers> {
         let Self { node, cluster, .. } = self;
         let parties = preference::parties(&cluster.history, key.keyspace(), key.token(), None)?;
-        // While a replica is away others may keep something for it.
+        // While a replica is down, fallbacks may hold hints for it.
         let may_be_elsewhere = self.keyspace.mode == Mode::Sloppy
             && cluster.layout.members().len() > parties.homes.len()
             && !parties.homes.iter().all(|uid| cluster.is_usable(*uid));
@@ -120,8 +122,8 @@ impl Reader {
         route::readers_of_many(&parties, mode, needed, quick)
     }
 
-    /// Asks for many keys at once: each node for all that it is to tell of. Gives back those that are to be asked
-    /// for by themselves: copies differ, or too few told.
+    /// Reads many keys with batched calls to each replica. Returns the completed gets, and the keys
+    /// that must be read individually because their copies differ or too few replicas responded.
     async fn together(&self, asked: Vec<Asked>, whom: Vec<Readers>) -> (Vec<Ended>, Vec<Asked>) {
         let (mut read, first) = ReadMany::start(whom);
         let key = |place: &usize| asked[*place].1.clone();
@@ -152,7 +154,8 @@ impl Reader {
             }
         }
         if !calls.is_empty() {
-            // As long as somebody waits for a node its silence is noticed, and the next batch passes it over.
+            // Keep waiting for the outstanding calls so that a silent node is detected and the next
+            // batch avoids it.
             self.node.spawn_here(async move { while calls.next().await.is_some() {} });
         }
         let now_ms = clock::now_ms();
@@ -160,7 +163,7 @@ impl Reader {
         for ((at, key), one) in asked.into_iter().zip(read.found()) {
             let (object, held_by) = match one {
                 Found::Same(object, held_by) => (object, held_by),
-                Found::Later => continue, // the client asks again
+                Found::Later => continue, // the client will request this key again
                 Found::Alone => {
                     alone.push((at, key));
                     continue;
@@ -180,8 +183,8 @@ impl Reader {
         (found, alone)
     }
 
-    /// When others are asked too: as in a single get, with so much more time as there are more keys. How long a
-    /// node takes that was not read from lately is not known, and no reason to ask others early.
+    /// Returns the hedging delay, which is that of a single get scaled by the number of keys. A
+    /// peer without recent reads has unknown latency, which must not cause an early hedge.
     fn late_after(&self, keys: usize) -> Duration {
         let usual_us = |peer: &Peer| match peer.read_us() {
             0 => LONG_US,
@@ -191,7 +194,7 @@ impl Reader {
         hedge_after(&self.cluster, &peers, usual_us)
     }
 
-    /// Asks a node for the keys in these places: it tells of the first of them, as many as it can at once.
+    /// Requests the keys at `indexes` from one node. The response may cover only a prefix of them.
     fn ask(&self, on: Uid, keys: Vec<Key>, places: &[usize]) -> BoxFuture<'static, Told> {
         let (node, cluster, until) =
             (Arc::clone(&self.node), Arc::clone(&self.cluster), self.until);

@@ -68,7 +68,7 @@ impl Batches {
         let mut items = Vec::with_capacity(call.writes.len());
         for (index, write) in call.writes.into_iter().enumerate() {
             let (request @ ClientWrite::Put(_), precedence) = ClientWrite::from_call(write)? else {
-                return Err(errors::argument("the forwarded writes are not all puts", ""));
+                return Err(errors::argument("a forwarded batch may contain only puts", ""));
             };
             let forwarded = Some(precedence);
             items.push(Item { index, request, forwarded, started: admitted.since });
@@ -97,7 +97,7 @@ impl Batches {
     async fn acquire(&self, deadline: Instant) -> Result<SemaphorePermit<'_>, Failure> {
         let permit = tokio::time::timeout_at(deadline.into(), self.permits.acquire()).await;
         let permit = permit.ok().and_then(Result::ok);
-        permit.ok_or_else(|| errors::overloaded("too many batches wait for their turn"))
+        permit.ok_or_else(|| errors::overloaded("too many batch requests are queued"))
     }
 }
 
@@ -106,7 +106,8 @@ fn check_size(keys: usize) -> Result<(), Failure> {
         ..=KEYS_MAX => Ok(()),
         _ => Err(errors::argument(
             "the batch is too large",
-            format!("it has {keys} keys, and {KEYS_MAX} are allowed: send it in parts"),
+            format!("the batch has {keys} keys, but the limit is {KEYS_MAX}; split it into smaller \
+                 batches"),
         )),
     }
 }

@@ -1,4 +1,5 @@
-//! The puts of a batch: grouping by coordinator, and the fallback to single puts.
+//! Executes the puts of a batch, grouped by coordinator, and falls back to single puts where
+//! necessary.
 
 use super::{CALL_KEYS_MAX, CONCURRENCY_MAX, gets};
 use crate::forward::Forwarder;
@@ -25,7 +26,8 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::Instant;
 
-/// A larger value is written individually, because grouping saves little and it would delay the others.
+/// Maximum size of a value in a group. A larger value is written individually, because grouping
+/// saves little and it would delay the others.
 const VALUE_BYTES_MAX: usize = 64 * 1024;
 
 /// The maximum size of the values in one call to a replica.
@@ -44,7 +46,7 @@ pub(super) struct Item {
 /// The index and the result of an item.
 type Completed = (usize, Result<WriteReply, Failure>);
 
-/// The first step of an item.
+/// The route that a put takes: a local group, a forwarded group, or an individual write.
 enum Route {
     /// This node coordinates the put as part of a group.
     Local(Box<Plan>),
@@ -55,11 +57,11 @@ enum Route {
 
 /// The work that remains for an item after the work of its group.
 enum Remaining {
-    /// The whole write, as a single put.
+    /// The whole write remains, and runs as a single put.
     Write,
-    /// The same after a failed attempt to forward it.
+    /// Forwarding failed, and the write is retried as a single put.
     Retry(Forwarder),
-    /// The replication, if it is unfinished.
+    /// The write was applied locally, and its replication may be unfinished.
     Replication(Batched),
     Nothing(Result<WriteReply, Failure>),
 }
@@ -132,7 +134,7 @@ async fn read_contexts(node: &Arc<Node>, items: &mut [Item]) {
         while let Some(first) = items.first() {
             let keys = items.iter().map(|item| item.request.fields().key.clone()).collect();
             let until = deadline(first.started, first.request.fields().timeout_ms);
-            // The other half is for the puts.
+            // Leave the other half of the time for the puts.
             let timeout = until.saturating_duration_since(clock::now()) / 2;
             let timeout_ms = timeout.as_millis().max(1) as u32;
             let request = GetManyRequest { keyspace: keyspace.clone(), keys, r: None, timeout_ms };
@@ -154,7 +156,8 @@ async fn read_contexts(node: &Arc<Node>, items: &mut [Item]) {
     }
 }
 
-/// A put joins a group if it needs no read and no fallback, and no data is moving.
+/// Chooses the route of a put. It joins a group if it needs no read and no fallback, and no layout
+/// transition is in progress.
 fn route(node: &Node, item: &Item) -> Result<Route, Failure> {
     let (put, is_forwarded) = (item.request.fields(), item.forwarded.is_some());
     if node.cluster()?.keyspace(put.keyspace)?.is_linearizable()

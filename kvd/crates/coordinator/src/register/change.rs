@@ -34,7 +34,7 @@ pub(super) async fn change(
     };
     let what = match write {
         ClientWrite::Put(put) if put.adds.is_some() => {
-            return Err(errors::argument("adds is not allowed in a put", "call Add instead"));
+            return Err(errors::argument("a put cannot set the adds field in a linearizable keyspace", "call Add instead"));
         }
         ClientWrite::Put(put) => {
             let ends_ms = ends_ms()?;
@@ -65,15 +65,16 @@ pub(super) async fn change(
             if seen.covers(ANY_VERSION) { Condition::None } else { Condition::Unchanged(seen) }
         }
         Err(_) => {
-            return Err(errors::argument("the condition is unknown", "a newer client sent it"));
+            return Err(errors::argument("unknown write condition", "the request may come from a newer client"));
         }
     };
     let attempt = if fields.retry { Attempt::Retry } else { Attempt::First };
     Ok(Change { request, attempt, condition, what })
 }
 
-/// The context that a client sends with a retry of this write. Over HTTP an empty context requires
-/// the key to be absent, so an unconditional write gets a context that matches any version.
+/// Returns the context that a client sends with a retry of this write. Over HTTP an empty context
+/// requires the key to be absent, so an unconditional write gets a context that matches any
+/// version.
 pub(super) fn retry_context(node: &Node, write: &ClientWrite) -> Bytes {
     let Fields { action, keyspace, key, only_if, context, .. } = write.fields();
     let any_version = || {
@@ -88,8 +89,8 @@ pub(super) fn retry_context(node: &Node, write: &ClientWrite) -> Bytes {
     }
 }
 
-/// The replicas that a request with this R or W needs. A majority is the minimum, and it satisfies any
-/// lower value.
+/// Returns the quorum that a request with this R or W needs. A majority is the minimum, and it
+/// satisfies any lower value.
 pub(super) fn quorum(
     keyspace: &Keyspace,
     name: &'static str,
@@ -100,8 +101,8 @@ pub(super) fn quorum(
     Ok(if needed > keyspace.w { Wanted::AtLeast(needed) } else { Wanted::Majority })
 }
 
-/// One context that matches every version that any of `contexts` matches. A context that is not valid
-/// for the key matches nothing, and is an error only if no context is valid.
+/// Returns one context that matches every version that any of `contexts` matches. A context that is
+/// not valid for the key matches nothing, and is an error only if no context is valid.
 pub fn union_of_contexts(
     node: &Node,
     keyspace: &str,

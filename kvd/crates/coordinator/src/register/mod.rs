@@ -36,7 +36,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
-/// A longer value is not told with the reason why a write was not made.
+/// Maximum size of the current value that is included in a failed precondition error.
 const TOLD_BYTES_MAX: usize = 1024;
 
 /// Each attempt of a read gets the remaining time divided by this, which leaves time for another.
@@ -103,14 +103,15 @@ async fn forward_or_propose(
         decide(node, &mut turn, &key, change, wanted, (started, until)).await
     };
     let decided = decided.await.map_err(|failure| forwarder.qualify(failure))?;
-    // Without a history the refusal is not recorded, so the forwarded attempt may still be applied.
+    // Without a request history the rejection is not recorded, so the forwarded attempt may still
+    // be applied.
     if forwarder.is_in_doubt() && decided.done.is_refusal() && !decided.register.has_history() {
         return Err(errors::still_held(key.bytes()));
     }
     reply((node, &cluster), &key, decided, (wanted, fields.explain))
 }
 
-/// The preferred proposer of a key, if that is another node.
+/// Returns the preferred proposer of a key, if that is another node.
 fn remote_proposer(node: &Node, cluster: &Cluster, parties: &Parties) -> Option<Uid> {
     let peer = |uid| cluster.peers.get(&uid);
     let is_ready = |uid| match uid == node.uid {
@@ -175,7 +176,8 @@ fn quorum(parties: &Parties, cluster: &Cluster, holders: &[Uid]) -> Quorum {
     }
 }
 
-/// The status of each replica, if the client requested it. `verdict` describes those in the quorum.
+/// Returns the status of each replica, if the client requested it. `verdict` describes those in the
+/// quorum.
 fn explanation(
     quorum: &Quorum,
     verdict: replica_answer::Verdict,
@@ -195,7 +197,7 @@ fn seal(cluster: &Cluster, key: &Key, seen: &Clock) -> Bytes {
     cluster.sealer.seal(key, seen).into()
 }
 
-/// The value of a register as a client sees it; its bytes are for the caller to add.
+/// Builds the client's view of a register's value. The caller fills in the value bytes.
 pub(super) fn sibling(cluster: &Cluster, key: &Key, register: &Register) -> Option<Sibling> {
     let (record, name) = (register.value()?, register.name()?);
     let written_at_ms = name.counter.ms();
@@ -213,7 +215,7 @@ pub(super) fn sibling(cluster: &Cluster, key: &Key, register: &Register) -> Opti
     })
 }
 
-/// What is there, for whom wanted something else to be there.
+/// Returns the current value, for the error of a write whose precondition failed.
 fn current(cluster: &Cluster, key: &Key, register: &Register) -> Result<Option<Sibling>, Failure> {
     let Some(mut there) = sibling(cluster, key, register) else { return Ok(None) };
     if let Some(record) = register.value().filter(|_| there.size <= TOLD_BYTES_MAX as u64) {
@@ -222,7 +224,7 @@ fn current(cluster: &Cluster, key: &Key, register: &Register) -> Result<Option<S
     Ok(Some(there))
 }
 
-/// The value of a key, as it was at one moment of the get.
+/// Performs a linearizable get, which returns the key's value at some instant during the request.
 pub async fn get(
     node: &Arc<Node>,
     request: GetRequest,
@@ -252,7 +254,7 @@ pub async fn get(
     })
 }
 
-/// The decided state of a key, for a listing.
+/// Returns the decided state of a key, for a scan.
 pub(super) async fn decided(
     node: &Arc<Node>,
     cluster: &Arc<Cluster>,
@@ -262,7 +264,8 @@ pub(super) async fn decided(
     Ok(read(node, cluster, (key, Wanted::Majority), times).await?.0)
 }
 
-/// What is decided. If a majority has the same that is it, and nothing has to be written.
+/// Reads the decided state of a key. If a majority already agrees, no Paxos round or write is
+/// needed.
 async fn read(
     node: &Arc<Node>,
     cluster: &Arc<Cluster>,
@@ -290,8 +293,9 @@ async fn read(
     Ok((decided.register, decided.holders))
 }
 
-/// What a majority has, if it has the same and no copies move. As many as that takes are asked, and the others
-/// when one of these has something else, fails, or is slow.
+/// Returns the state on which a quorum agrees, or `None` if there is none or a layout transition is
+/// in progress. Only a quorum is read at first. The other replicas are read if one disagrees, fails
+/// or is slow.
 async fn agreed(
     node: &Arc<Node>,
     cluster: &Arc<Cluster>,

@@ -1,11 +1,12 @@
-//! How long a scan keeps reading before it returns a partial page with a cursor.
+//! The time budget of a scan, after which it returns a partial page with a cursor.
 
 use super::page::{PageBuilder, Responses};
 use kvd_runtime::clock;
 use std::time::Instant;
 
-/// A page that has keys is returned after half of the time. An empty page is of no use to the client, so
-/// the scan continues in overtime until 1/8 of the time is left.
+/// The time budget for one page. A page that has keys is returned after half of the time. An empty
+/// page is of no use to the client, so the scan continues in overtime until 1/8 of the time is
+/// left.
 #[derive(Clone, Copy)]
 pub(super) struct Budget {
     half: Instant,
@@ -19,7 +20,7 @@ impl Budget {
         Self { half: now + left / 2, end: now + left * 7 / 8 }
     }
 
-    /// Whether the page must be returned now.
+    /// Returns whether the page must be returned now.
     pub(super) fn is_spent(self, page: &PageBuilder) -> bool {
         clock::now() >= if page.keys.is_empty() { self.end } else { self.half }
     }

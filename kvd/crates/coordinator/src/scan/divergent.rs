@@ -1,5 +1,5 @@
-//! Keys on which the replicas' pages disagree. The merged copy may hold a write that later reads will not
-//! return, so each such key is read again with a get, which also repairs it.
+//! Resolves keys on which the replicas' pages disagree. The merged copy may hold a write that later
+//! reads will not return, so each such key is read again with a get, which also repairs it.
 
 use crate::get;
 use bytes::Bytes;
@@ -17,7 +17,7 @@ use std::time::Instant;
 /// The maximum number of concurrent gets for one page.
 const READ_AT_ONCE: usize = 16;
 
-/// The page, with the result of a get in place of every divergent key.
+/// Returns the page with every divergent key replaced by the result of a get.
 pub(super) async fn resolve(
     node: &Arc<Node>,
     keyspace: &str,

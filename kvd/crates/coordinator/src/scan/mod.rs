@@ -29,17 +29,18 @@ use tokio::sync::Semaphore;
 const LIMIT_DEFAULT: u32 = 256;
 const LIMIT_MAX: u32 = 1024;
 
-/// Memory that making a page may take, roughly: what its replicas say, what is kept of that, and what
-/// is sent.
+/// Approximate memory needed to build one page: the replica responses, the merged keys and the
+/// reply.
 const MAKING_BYTES: usize = 16 * 1024 * 1024;
 
-/// Pages made at once, at most. More wait for their turn.
+/// Maximum number of pages built concurrently. Further scans wait.
 const MAKING_MAX: usize = 16;
 
-/// Pages of this node's own copies read at once, at most, for whomever.
+/// Maximum number of concurrent page reads from the local store, for local and remote coordinators
+/// together.
 const READING_MAX: usize = 32;
 
-/// A node's scans.
+/// The scan executor of a node.
 pub struct Scans {
     node: Arc<Node>,
     making: Semaphore,
@@ -47,14 +48,16 @@ pub struct Scans {
 }
 
 impl Scans {
-    /// Of a node that has so much memory for what clients send and are sent.
+    /// Creates the executor. `client_bytes` is the node's client memory budget, which limits
+    /// concurrency.
     pub fn new(node: &Arc<Node>, client_bytes: usize) -> Arc<Self> {
         let at_once = (client_bytes / MAKING_BYTES).clamp(1, MAKING_MAX);
         let (making, reading) = (Semaphore::new(at_once), Semaphore::new(READING_MAX));
         Arc::new(Self { node: Arc::clone(node), making, reading })
     }
 
-    /// One page, from the request's cursor on, asked for at `started`.
+    /// Returns one page, starting at the request's cursor. `started` is the time at which the
+    /// request arrived.
     pub async fn scan(
         self: &Arc<Self>,
         request: ScanRequest,
@@ -76,7 +79,7 @@ async fn scan_page(
     let deadline = deadline(started, request.timeout_ms);
     let half = started + deadline.saturating_duration_since(started) / 2;
     let turn = tokio::time::timeout_at(half.into(), scans.making.acquire()).await;
-    let _turn = turn.map_err(|_| errors::overloaded("too many scans wait for their turn"))?;
+    let _turn = turn.map_err(|_| errors::overloaded("too many scans are queued"))?;
     let node = Arc::clone(&scans.node);
     let cluster = node.cluster()?;
     let keyspace = cluster.keyspace(&request.keyspace)?.clone();
@@ -121,21 +124,22 @@ async fn scan_page(
     value::within(deadline, bytes, reply).await?
 }
 
-/// The first and the last token of one partition, or else of the whole ring.
+/// Returns the first and last token of one partition, or of the whole ring if none is specified.
 fn token_range(cluster: &Cluster, only: Option<u32>) -> Result<(Token, Token), Failure> {
     let bits = cluster.layout.partition_bits();
     let last = (1 << bits) - 1;
     match only {
         Some(partition) if partition > last => {
-            let why = format!("partitions are 0 to {last}, not {partition}");
-            Err(errors::argument("there is no such partition", why))
+            let why = format!("partition {partition} is outside the valid range 0 to {last}");
+            Err(errors::argument("the partition does not exist", why))
         }
         Some(partition) => Ok(Token::range(partition, bits)),
         None => Ok((Token(0), Token(u128::MAX))),
     }
 }
 
-/// The token and the requested range of a key group, or `None` if the scan is not limited to one group.
+/// Returns the token and the requested range of a key group, or `None` if the scan is not limited
+/// to one group.
 fn group_range(
     keyspace: &Keyspace,
     request: &ScanRequest,
@@ -155,7 +159,7 @@ fn group_range(
     let range = match cursor {
         Some((token, key)) if *token == place.token() => range.after(key),
         Some(_) => {
-            return Err(errors::argument("the cursor is not allowed", "it is of another group"));
+            return Err(errors::argument("invalid scan cursor", "the cursor belongs to a different key group"));
         }
         None => range,
     };
@@ -169,7 +173,7 @@ fn parse_cursor(cursor: &Bytes) -> Result<Option<Place>, Failure> {
     match cursor.first_chunk::<16>() {
         Some(token) => Ok(Some((Token(u128::from_be_bytes(*token)), cursor.slice(16..)))),
         None => {
-            Err(errors::argument("the cursor is not allowed", "it is not one that a scan returned"))
+            Err(errors::argument("invalid scan cursor", "the cursor was not returned by a scan"))
         }
     }
 }

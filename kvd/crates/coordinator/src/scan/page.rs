@@ -15,19 +15,19 @@ use prost::Message;
 use proto::v1::{ScanItem, ScanReply};
 use std::collections::BTreeMap;
 
-/// A page is not longer than this as it is sent, unless it is a single record: clients of gRPC take
-/// 4 MiB unless they are told otherwise.
+/// Maximum encoded size of a page, unless it contains a single record. gRPC clients accept 4 MiB by
+/// default.
 const PAGE_BYTES: usize = 3 * 1024 * 1024;
 
-/// What an item takes in a page besides itself: its tag and its length.
+/// The encoding overhead of an item in a page: its tag and its length.
 const ITEM_HEAD_BYTES: usize = 6;
 
 /// The keys with live values that a scan has collected.
 pub(super) struct PageBuilder {
     pub(super) keyspace: KeyspaceId,
-    /// Keys that there is room for.
+    /// The maximum number of keys in the page.
     pub(super) limit: usize,
-    /// What has expired by then is left out.
+    /// The time at which expiry is evaluated. Values that have expired by then are omitted.
     pub(super) now_ms: u64,
     pub(super) without_values: bool,
     pub(super) keys: Vec<(Bytes, Object)>,
@@ -57,7 +57,7 @@ impl Responses {
         self.complete &= round.complete;
     }
 
-    /// One message for each replica that failed.
+    /// Returns one message for each replica that failed.
     pub(super) fn reasons(&self, cluster: &Cluster) -> Vec<String> {
         let why = |(uid, why): (&Uid, &String)| format!("{} {why}", cluster.name_of(*uid));
         self.missing.iter().map(why).collect()
@@ -65,19 +65,19 @@ impl Responses {
 }
 
 impl PageBuilder {
-    /// Keys that there is still room for.
+    /// Returns the number of keys that still fit in the page.
     pub(super) fn room(&self) -> usize {
         self.limit - self.keys.len()
     }
 
-    /// The number of records to request from each replica in the next round.
+    /// Returns the number of records to request from each replica in the next round.
     pub(super) fn fetch_limit(&self) -> u32 {
         fetch_limit(self.room(), self.skipped).min(LIMIT_MAX as usize) as u32
     }
 
-    /// Keeps what is not deleted. If the replicas' pages together hold more than there is room for
-    /// (compressed values may be far longer than what is stored of them), the page ends within
-    /// them: returns where.
+    /// Adds the entries that have live values. If the page fills up before all are added, returns
+    /// the position at which it ends. This can happen because values may be much larger once
+    /// decompressed.
     pub(super) fn keep(&mut self, entries: Vec<(Bytes, Object)>) -> Option<Place> {
         for (key, object) in entries {
             if !object.has_value(self.now_ms) {
@@ -97,13 +97,13 @@ impl PageBuilder {
         None
     }
 
-    /// The place before `key`, which comes after `last`: two keys may have one token.
+    /// Returns a scan position before `key` but after `last`. The two keys may have the same token.
     fn place_before(&self, key: &Bytes, last: Option<&Bytes>) -> Place {
         let last = last.map(|last| (token(self.keyspace, last), last.clone()));
         last.into_iter().fold((token(self.keyspace, key), Bytes::new()), Place::max)
     }
 
-    /// The page, with where the next one begins.
+    /// Builds the reply, including the cursor for the next page.
     pub(super) fn reply(
         mut self,
         (node, cluster, keyspace): (&Node, &Cluster, &Keyspace),
@@ -112,7 +112,7 @@ impl PageBuilder {
     ) -> Result<ScanReply, Failure> {
         let keys = std::mem::take(&mut self.keys);
         let item = |(bytes, object): (Bytes, Object)| {
-            let key = Key::new(keyspace.id(), bytes.clone()).ok()?; // a peer's nonsense: left out
+            let key = Key::new(keyspace.id(), bytes.clone()).ok()?; // skip an invalid key from a peer
             if keyspace.is_linearizable() {
                 return self.register(cluster, &key, Register::of(object)).transpose();
             }
@@ -133,7 +133,7 @@ impl PageBuilder {
         let (items, cut) = self.fitting(items);
         let cursor = |(token, key): Place| [&token.to_bytes()[..], &key[..]].concat().into();
         let mut missing = cluster.names_of(responses.missing.keys());
-        missing.sort(); // uids are random
+        missing.sort(); // UID order is random, so sort by name
         Ok(ScanReply {
             items,
             next: cut.or(next).map(cursor).unwrap_or_default(),
@@ -156,7 +156,8 @@ impl PageBuilder {
         Ok(Some(ScanItem { key, siblings: vec![sibling], context }))
     }
 
-    /// As many of a page's items as fit into it as it is sent, one at least, and where it then ends.
+    /// Truncates `items` to the encoded page size, keeping at least one. Returns the remaining
+    /// items, and the position of the cut if any were dropped.
     fn fitting(&self, mut items: Vec<ScanItem>) -> (Vec<ScanItem>, Option<Place>) {
         let mut bytes = 0;
         let fits = |item: &&ScanItem| {

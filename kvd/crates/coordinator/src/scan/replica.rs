@@ -21,7 +21,7 @@ use proto::v1::{KeyRange, ScanAnswer, ScanCall, ScanEntry, answer, call};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// What is damaged in a replica's page is healed first, if that takes no longer.
+/// Time limit for repairing the corrupt records in a page before it is returned.
 const HEAL_PATIENCE: Duration = Duration::from_millis(500);
 
 /// A request for the records after a position, up to and including a token.
@@ -45,8 +45,8 @@ pub(super) enum Selection {
     Group(Range),
 }
 
-/// A page of records. If it reaches the end of the request, also the token through which the replica has no
-/// further records.
+/// A page of records. If the page reaches the end of the requested range, this also holds the token
+/// through which the replica has no further records.
 pub(super) type PageResponse = (Page<Copied>, Option<Token>);
 
 impl PageRequest {
@@ -75,7 +75,7 @@ impl PageRequest {
     fn from_wire(ask: ScanCall) -> Result<Self, Failure> {
         let token = |bytes: &[u8]| bytes.try_into().map(|b| Token(u128::from_be_bytes(b)));
         let (Ok(from), Ok(to)) = (token(&ask.from_token), token(&ask.to_token)) else {
-            return Err(errors::argument("the scan is not allowed", "a token has 16 bytes"));
+            return Err(errors::argument("invalid scan request", "a token must be 16 bytes"));
         };
         let selection = match ask.group {
             None => Selection::Prefix(ask.prefix),
@@ -89,7 +89,7 @@ impl PageRequest {
     }
 }
 
-/// The page a peer asks of this node's own copies.
+/// Handles a peer's request for a page of this node's copies.
 pub async fn scan_here(
     scans: &Arc<Scans>,
     sender: Uid,
@@ -99,15 +99,16 @@ pub async fn scan_here(
     let under = layout_id(&ask.layout_id);
     let request = PageRequest::from_wire(ask)?;
     let (keyspace, token) = (request.keyspace, request.from.0);
-    let had_vote = node.vote.is_given(); // before it is read
+    let had_vote = node.vote.is_given(); // checked both before and after the read
     let read = local_page(scans, request).await;
     let (page, nothing_through) = read.map_err(|error| store_failure(&error))?;
     let mut is_sure = false;
-    // After it is read: what was closed meanwhile may have been written to elsewhere.
+    // Check after reading, because once this replica is closed for reads, newer writes may exist
+    // only elsewhere.
     if let Some(under) = under {
         let cluster = node.cluster()?;
         if cluster.history.may_read(node.uid, under, keyspace, token) != Coverage::Known {
-            tracing::debug!(%sender, "a scan under a layout that is closed here");
+            tracing::debug!(%sender, "rejected scan: this node no longer serves reads under the requested layout");
             return Err(errors::replica_closed());
         }
         is_sure = is_read_everywhere(&cluster, under);
@@ -150,7 +151,7 @@ pub(super) async fn read_page(
     let node = &scans.node;
     if on == node.uid {
         if !node.vote.is_given() {
-            return Err(CallError::NotSent("has no vote".into()));
+            return Err(CallError::NotSent("is excluded from read quorums".into()));
         }
         let (keyspace, token) = (request.keyspace, request.from.0);
         let response = local_page(scans, request).await;
@@ -163,18 +164,18 @@ pub(super) async fn read_page(
         return Ok((page, nothing.filter(|_| is_read_everywhere(&now, under))));
     }
     let Some(peer) = cluster.peers.get(&on) else {
-        return Err(CallError::NotSent("is no member".into()));
+        return Err(CallError::NotSent("is not a cluster member".into()));
     };
     match peer.call(call::Body::Scan(request.to_wire(under)), 0, until).await? {
         answer::Body::Scan(ScanAnswer { no_vote: true, .. }) => {
-            Err(CallError::Lost("has no vote".into()))
+            Err(CallError::Lost("is excluded from read quorums".into()))
         }
         answer::Body::Scan(answer) => parse_page(answer),
-        _ => Err(CallError::Lost("answered something else".into())),
+        _ => Err(CallError::Lost("sent an unexpected response type".into())),
     }
 }
 
-/// Whether replicas by the layout `under` may be read as such in every partition.
+/// Returns whether layout `under` determines the replicas to read in every partition.
 fn is_read_everywhere(cluster: &Cluster, under: LayoutId) -> bool {
     cluster.history.is_settled() && cluster.layout.id() == under
 }
@@ -184,7 +185,7 @@ async fn local_page(scans: &Arc<Scans>, request: PageRequest) -> Result<PageResp
     let _place = scans.reading.acquire().await;
     let PageRequest { keyspace, from, to, selection, outlines, limit } = request;
     let limit = limit.min(LIMIT_MAX) as usize;
-    // Off the threads that serve requests: a page may touch thousands of cold records.
+    // Use a blocking thread, because a page may read thousands of uncached records.
     let walk = tokio::task::spawn_blocking(move || match selection {
         Selection::Group(range) => {
             Ok((store.scan_group(keyspace, (to, &range), outlines, limit)?, None))
@@ -203,7 +204,7 @@ async fn local_page(scans: &Arc<Scans>, request: PageRequest) -> Result<PageResp
     });
     let (mut page, nothing_through) = match walk.await {
         Ok(response) => response?,
-        Err(_) => return Err(StoreError::Stopped("the scan was broken off".into())),
+        Err(_) => return Err(StoreError::Stopped("the scan task was aborted".into())),
     };
     let partial = page.entries.iter_mut().filter(|(_, copy)| copy.is_partial());
     let partial =
@@ -212,7 +213,8 @@ async fn local_page(scans: &Arc<Scans>, request: PageRequest) -> Result<PageResp
     let healed =
         corrupt::all(&scans.node, &keys, Lane::Requests, clock::now() + HEAL_PATIENCE).await;
     for (copy, healed) in copies.into_iter().zip(healed) {
-        // Else it is shown as it is: partial, and no word on what the key holds.
+        // If the repair failed, the copy stays marked as partial, so it proves nothing about the
+        // key's value.
         if let Ok(healed) = healed {
             *copy = Copied::Whole(healed);
         }
@@ -221,7 +223,7 @@ async fn local_page(scans: &Arc<Scans>, request: PageRequest) -> Result<PageResp
 }
 
 fn parse_page(answer: ScanAnswer) -> Result<PageResponse, CallError> {
-    let bad = |error| CallError::Lost(format!("sent a copy that is {error}"));
+    let bad = |error| CallError::Lost(format!("sent an invalid copy: {error}"));
     let entries = answer
         .entries
         .into_iter()

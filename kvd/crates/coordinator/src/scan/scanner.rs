@@ -104,7 +104,8 @@ impl Scanner {
         Some(self.from.clone())
     }
 
-    /// The first and the last token of the partition or key group that the next round reads.
+    /// Returns the first and the last token of the partition or key group that the next round
+    /// reads.
     fn round_tokens(&self) -> (Token, Token) {
         let bits = self.cluster.layout.partition_bits();
         match self.selection {
@@ -197,7 +198,7 @@ impl Scanner {
                     if let Some(through) = empty_through {
                         self.empty_ranges.insert(uid, (layout, Nothing { after: last, through }));
                     }
-                    is_corrupt.then(|| "has damaged copies".to_owned())
+                    is_corrupt.then(|| "has corrupt copies".to_owned())
                 }
                 Err(error) if self.is_group() && is_of_layout(&error) => return Err(uid),
                 Err(error) => Some(error.text()),
