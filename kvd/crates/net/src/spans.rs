@@ -57,10 +57,10 @@ mod none {
         }
     }
 
-    /// Does nothing.
+    /// Discards the span, because this build cannot export it.
     pub fn tell(_: Span) {}
 
-    /// Does nothing.
+    /// Does nothing, because this build has no spans to flush.
     pub fn finish() {}
 }
 #[cfg(not(feature = "otlp"))]

@@ -6,14 +6,14 @@ use kvd_runtime::metrics::{Counted, Latencies};
 use proto::v1::{ErrorCode, ErrorDetail};
 use requests::Requests;
 
-/// Counters since the node started.
+/// Counters and latency histograms of client requests since the node started.
 #[derive(Debug, Default)]
 pub struct Stats {
     /// Client gets coordinated by this node.
     pub gets: Counted,
-    /// Client puts.
+    /// Client puts received by this node.
     pub puts: Counted,
-    /// Client deletes.
+    /// Client deletes received by this node.
     pub deletes: Counted,
     /// Client requests that failed because of an unmet quorum, a storage failure, overload or an
     /// internal error.

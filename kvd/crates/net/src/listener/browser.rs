@@ -22,7 +22,7 @@ use tonic::body::Body;
 /// Domains that cannot be registered in the public DNS, so that no attacker controls a name in them.
 const PRIVATE_SUFFIXES: [&str; 4] = [".localhost", ".local", ".internal", ".home.arpa"];
 
-/// Which browser requests a port accepts.
+/// The policy that decides which browser requests a port accepts.
 #[derive(Clone, Debug, Default)]
 pub struct BrowserPolicy {
     /// Origins whose pages may send cross-origin requests.

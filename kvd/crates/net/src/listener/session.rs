@@ -278,7 +278,7 @@ pub struct Unread<S> {
 
 /// An inbound connection from a node that is opening a peer link.
 pub struct LinkCaller<S> {
-    /// The connection.
+    /// The stream that carries the link.
     pub stream: Guarded<S>,
     /// The bytes already read from the connection.
     pub heard: Vec<u8>,
