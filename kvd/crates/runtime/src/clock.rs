@@ -1,12 +1,13 @@
-//! The only reader of time and chance. Decisions get both as arguments.
+//! The daemon's only source of time and randomness. Decision logic receives both as arguments.
 
 use std::cell::RefCell;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-/// Asked of the operating system at once: a request takes some bytes, and each call some microseconds.
+/// The number of random bytes fetched from the operating system per call. Buffering helps because a
+/// request needs only a few bytes, and each system call takes microseconds.
 const ASKED_AT_ONCE: usize = 512;
 
-/// Random bytes that nobody has had yet, and how many of them are gone.
+/// A buffer of random bytes, and the number of them that have been used.
 struct Chance {
     bytes: [u8; ASKED_AT_ONCE],
     used: usize,
@@ -17,28 +18,28 @@ thread_local! {
         const { RefCell::new(Chance { bytes: [0; ASKED_AT_ONCE], used: ASKED_AT_ONCE }) };
 }
 
-/// The wall clock, Unix milliseconds. For people, for counters and ranks, and for when a value expires: for
-/// no other decision.
+/// Returns the wall clock time in Unix milliseconds. Use it only for display, dot counters,
+/// last-write-wins ranks and value expiry, and for no other decision.
 pub fn now_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }
 
-/// The same as the collector of spans wants it.
+/// Returns the wall clock time as a [`SystemTime`], which span export requires.
 pub fn wall() -> SystemTime {
     SystemTime::now()
 }
 
-/// The monotonic clock: deadlines and latencies.
+/// Returns the monotonic clock time, for deadlines and latencies.
 pub fn now() -> Instant {
     Instant::now()
 }
 
-/// 64 random bits from the operating system.
+/// Returns 64 random bits from the operating system.
 pub fn random_u64() -> u64 {
     u64::from_be_bytes(random())
 }
 
-/// 128 random bits from the operating system.
+/// Returns 128 random bits from the operating system.
 pub fn random_u128() -> u128 {
     u128::from_be_bytes(random())
 }
@@ -46,7 +47,7 @@ pub fn random_u128() -> u128 {
 fn random<const N: usize>() -> [u8; N] {
     CHANCE.with_borrow_mut(|chance| {
         if chance.used + N > ASKED_AT_ONCE {
-            getrandom::fill(&mut chance.bytes).expect("the operating system's random source works");
+            getrandom::fill(&mut chance.bytes).expect("failed to get random bytes from the operating system");
             chance.used = 0;
         }
         let mut bytes = [0; N];

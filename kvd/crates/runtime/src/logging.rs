@@ -41,12 +41,12 @@ const RELEASED_TARGETS: &[(&str, &[&str])] = &[
 /// Targets match by prefix, so `kvd` covers every crate of the daemon.
 pub fn start(format: LogFormat, filter: &str) -> Result<(), String> {
     let filter = tracing_subscriber::EnvFilter::try_new(with_current_targets(filter))
-        .map_err(|error| format!("{filter:?} is not a log filter: {error}"))?;
+        .map_err(|error| format!("invalid log filter {filter:?}: {error}"))?;
     stderr::looks_like(format);
     let logs = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(|| stderr::Stderr)
-        // It would print them, and panic where that fails.
+        // The subscriber would print its internal errors directly, and panic if that failed.
         .log_internal_errors(false);
     let started = match format {
         LogFormat::Text => logs.with_target(false).with_ansi(false).try_init(),

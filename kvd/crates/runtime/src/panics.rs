@@ -127,7 +127,7 @@ impl Drop for FailStop {
     }
 }
 
-/// The number of panics contained since the process started.
+/// Returns the number of panics contained since the process started.
 pub fn contained() -> u64 {
     CONTAINED.load(Ordering::Relaxed)
 }
@@ -147,7 +147,8 @@ pub fn inject(point: &str, key: &[u8]) {
     let _ = (point, key);
 }
 
-/// Whether a panic raised in this source file can be contained. Libraries have no node state of their own.
+/// Returns whether a panic raised in this source file can be contained. Libraries have no node
+/// state of their own.
 fn can_contain(file: &str) -> bool {
     let source_root = file!().trim_end_matches("crates/runtime/src/panics.rs");
     let own = file.strip_prefix(source_root);

@@ -11,15 +11,15 @@ const NOT_OWNER: u32 = 0o077;
 /// Marks a directory that several users share, such as `/tmp`.
 const STICKY: u32 = 0o1000;
 
-/// Options that create a file with mode 0600.
+/// Returns open options that create a file with mode 0600.
 pub fn private_file() -> OpenOptions {
     let mut options = File::options();
     options.mode(0o600);
     options
 }
 
-/// Creates a directory with mode 0700 unless it exists. Missing parents get the default mode, because
-/// they are not the node's alone.
+/// Creates a directory with mode 0700 unless it exists. Missing parents get the default mode,
+/// because they may be shared with other programs.
 pub fn create_private_dir(path: &Path) -> io::Result<()> {
     path.parent().map_or(Ok(()), fs::create_dir_all)?;
     DirBuilder::new().recursive(true).mode(0o700).create(path)

@@ -1,9 +1,12 @@
-//! Whether a thread that is woken interrupts the one that runs. That is best for a lone request. Among many, where
-//! no core is idle, threads then hand each other one request at a time; if they wait their turn (`SCHED_BATCH`, see
-//! sched(7)) each finds several, and a request takes a sixth less processor time.
+//! Switches threads to batch scheduling while the node is under load.
 //!
-//! So they do that under load, and only then: beside other programs that use all cores, a lone put would wait for
-//! a turn at every step, and take ten times as long.
+//! By default, a thread that wakes up preempts the running thread, which gives a single request the
+//! lowest latency. When no core is idle, however, threads then pass requests to each other one at a
+//! time. With `SCHED_BATCH` (see sched(7)) a woken thread waits for its turn and then finds several
+//! requests, which reduces the CPU time per request by a sixth.
+//!
+//! Batch scheduling is used only under load. If other programs keep all cores busy, a single put
+//! would wait for a time slice at every step and take ten times as long.
 
 use crate::platform;
 use std::cell::Cell;
@@ -16,11 +19,12 @@ const BATCH: u8 = 2;
 static WANTED: AtomicU8 = AtomicU8::new(UNTOUCHED);
 
 thread_local! {
-    /// A new thread has the policy of whichever started it, and does not know which that is.
+    /// The policy last applied to this thread. A new thread inherits its parent's policy, which is
+    /// unknown here.
     static SET: Cell<u8> = const { Cell::new(UNTOUCHED) };
 }
 
-/// Says whether the node is under load. Threads [`follow`] when they are next woken.
+/// Sets whether the node is under load. Threads call [`apply_policy`] when they next wake up.
 pub fn set_loaded(is_loaded: bool) {
     match is_loaded {
         true => WANTED.store(BATCH, Ordering::Relaxed),
@@ -28,7 +32,7 @@ pub fn set_loaded(is_loaded: bool) {
     }
 }
 
-/// Gives the calling thread the policy that suits the load.
+/// Applies the scheduling policy for the current load to the calling thread.
 pub fn follow() {
     let wanted = WANTED.load(Ordering::Relaxed);
     if SET.replace(wanted) != wanted {

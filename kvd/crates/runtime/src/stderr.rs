@@ -1,6 +1,8 @@
-//! Standard error of a process that must not depend on it. What is said there is queued, and one
-//! thread writes it: a disk that is full or a pipe that nobody reads costs lines, and holds up nobody.
-//! How many are missing stands in their place.
+//! Non-blocking standard error.
+//!
+//! Output is queued, and a dedicated thread writes it. A full disk or an unread pipe therefore
+//! drops lines instead of blocking the process. A warning with the number of dropped lines is
+//! written in their place.
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::{self, ErrorKind, Write};
@@ -11,47 +13,48 @@ use tokio::sync::watch;
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 
-/// What may wait to be written, bytes. As much again may be being written.
+/// The maximum size of the queued output. The writer thread may hold the same amount in addition.
 const WAITING_BYTES_MAX: usize = 1024 * 1024;
 
-/// What is missing is told with the next line, or after so long without one.
+/// Dropped lines are reported before the next line, or after this interval if no line follows.
 const TELL_AFTER: Duration = Duration::from_secs(1);
 
-/// So long the end of the process waits for what is still to be written.
+/// The maximum time that the process waits for queued output when it exits.
 const END_MAX: Duration = Duration::from_secs(1);
 
-/// Where somebody else has made the file non-blocking, a full pipe is tried again so often.
+/// The interval between retries on a full pipe, if another process has made it non-blocking.
 const PIPE_LOOK: Duration = Duration::from_millis(10);
 
 static LINES: LazyLock<Lines> = LazyLock::new(Lines::default);
 static FORMAT: OnceLock<LogFormat> = OnceLock::new();
 
-/// How log lines look.
+/// The output format of log lines.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, clap::ValueEnum, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     #[default]
     Text,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
-/// Begins to write what is said, and what panics say. What this returns waits, when it is dropped, for
-/// what is still to be written.
+/// Starts the thread that writes queued output, and routes panic messages through the queue.
+/// Dropping the returned guard waits for the remaining output.
 ///
 /// # Panics
-/// If no thread can be started.
+///
+/// Panics if the thread cannot be spawned.
 pub fn begin() -> End {
     let thread = std::thread::Builder::new().name("kvd-stderr".into());
     let work = || LINES.write_all_to(Out::new(io::stderr()));
-    thread.spawn(work).expect("a thread can be started");
-    // The usual report waits for whoever reads it.
+    thread.spawn(work).expect("failed to spawn the stderr thread");
+    // The default panic hook would block if standard error is not being read.
     std::panic::set_hook(Box::new(|info| say(&report(info))));
     End
 }
 
-/// See [`begin`].
+/// A guard returned by [`start`] that flushes the queued output when it is dropped.
 pub struct End;
 
 impl Drop for End {
@@ -60,27 +63,29 @@ impl Drop for End {
     }
 }
 
-/// Says a line.
+/// Queues one line for standard error.
 pub fn say(line: &str) {
     LINES.add(format!("{line}\n").as_bytes());
 }
 
-/// Waits until all that was said is written, for a second at most.
+/// Waits until all queued output has been written, for at most one second.
 pub fn finish() {
     LINES.finish(END_MAX);
 }
 
-/// What the rest of the lines looks like; said once.
+/// Sets the log format, so that warnings about dropped lines match the other lines. Only the first
+/// call has an effect.
 pub fn looks_like(format: LogFormat) {
-    let _ = FORMAT.set(format); // said before
+    let _ = FORMAT.set(format); // fails if the format is already set
 }
 
-/// Why lines are being lost; empty while none is.
+/// Subscribes to the reason why log lines are being dropped. The value is empty while none are.
 pub fn trouble() -> watch::Receiver<String> {
     LINES.trouble.subscribe()
 }
 
-/// For who writes whole lines, as the log does. It takes them all.
+/// A writer that queues output for standard error. Each write must consist of whole lines, and
+/// always succeeds.
 pub struct Stderr;
 
 impl Write for Stderr {
@@ -96,15 +101,15 @@ impl Write for Stderr {
 
 fn report(info: &PanicHookInfo<'_>) -> String {
     let thread = std::thread::current();
-    let name = thread.name().unwrap_or("without a name");
+    let name = thread.name().unwrap_or("<unnamed>");
     let backtrace = Backtrace::capture();
     match backtrace.status() {
         BacktraceStatus::Captured => format!("thread {name} {info}\n{backtrace}"),
-        _ => format!("thread {name} {info}\nRUST_BACKTRACE=1 shows the way there"),
+        _ => format!("thread {name} {info}\nset RUST_BACKTRACE=1 to display a backtrace"),
     }
 }
 
-/// Lines on their way.
+/// The queue of output lines, shared with the writer thread.
 #[derive(Default)]
 struct Lines {
     queue: Mutex<Queue>,
@@ -115,8 +120,9 @@ struct Lines {
 #[derive(Default)]
 struct Queue {
     waiting: Vec<u8>,
-    /// Lines that came after those, when there was no room. Nothing is taken in until this is known to
-    /// who writes: else the place of what is missing would be lost.
+    /// The number of lines dropped after `waiting` because the queue was full. No new line is
+    /// accepted until the writer has taken this count, so that the warning appears at the position
+    /// of the gap.
     refused: u64,
     is_writing: bool,
 }
@@ -160,23 +166,23 @@ impl Lines {
         }
     }
 
-    /// Waits for lines, and writes them.
+    /// Waits for the next queued lines and writes them.
     fn write_next_to(&self, out: &mut Out<impl Write>) {
         let (lines, refused) = self.next(out.missing > 0);
         lines.split_inclusive(|byte| *byte == b'\n').for_each(|line| out.line(line));
         if refused > 0 {
             out.miss(refused, NOT_TAKEN);
         }
-        let _ = out.tell(); // or later
+        let _ = out.tell(); // retried on the next call if it fails
         self.set_trouble(if out.missing > 0 { &out.why } else { "" });
     }
 
-    /// What waits, and how many lines are missing after it. If some are still to be told of, nothing may
-    /// be returned after a while.
+    /// Waits for queued output, and returns it with the number of lines dropped after it. If
+    /// `has_unreported_drops` is set, the wait times out and the result may be empty.
     fn next(&self, is_to_tell: bool) -> (Vec<u8>, u64) {
         let mut queue = self.lock();
         queue.is_writing = false;
-        self.changed.notify_all(); // who waits for the end
+        self.changed.notify_all(); // wakes callers that are waiting in `flush`
         let is_empty = |queue: &mut Queue| queue.is_empty();
         queue = match is_to_tell {
             true => {
@@ -198,14 +204,14 @@ impl Lines {
     }
 }
 
-const NOT_TAKEN: &str = "nobody took them in time";
+const NOT_TAKEN: &str = "standard error was not read fast enough";
 
-/// Where lines go, and what did not get there.
+/// The output destination, and the count of lines that could not be written to it.
 struct Out<W> {
     to: W,
-    /// The last line is there in part.
+    /// Whether the last line was only partially written.
     is_torn: bool,
-    /// Lines lost since something was last written.
+    /// The number of lines dropped since the last successful write.
     missing: u64,
     why: String,
 }
@@ -226,7 +232,7 @@ impl<W: Write> Out<W> {
         }
     }
 
-    /// Says what is missing here.
+    /// Writes a warning about dropped lines, if there are any.
     fn tell(&mut self) -> io::Result<()> {
         if self.missing > 0 {
             let said = missing(self.missing, &self.why, FORMAT.get().copied().unwrap_or_default());
@@ -262,14 +268,14 @@ impl<W: Write> Out<W> {
     }
 }
 
-/// A line of the log in the place of others.
+/// Formats the warning that replaces dropped log lines.
 fn missing(lines: u64, why: &str, format: LogFormat) -> String {
     let what = match lines {
-        1 => "1 log line is missing here".to_owned(),
-        lines => format!("{lines} log lines are missing here"),
+        1 => "1 log line was dropped".to_owned(),
+        lines => format!("{lines} log lines were dropped"),
     };
     let mut at = String::new();
-    let _ = SystemTime.format_time(&mut Writer::new(&mut at)); // as the others have it
+    let _ = SystemTime.format_time(&mut Writer::new(&mut at)); // same format as other log lines
     match format {
         LogFormat::Text => format!("{at}  WARN {what}: {why}\n"),
         LogFormat::Json => {
@@ -286,7 +292,7 @@ fn missing(lines: u64, why: &str, format: LogFormat) -> String {
 mod tests {
     use super::*;
 
-    /// Takes so many bytes more.
+    /// A writer that accepts only `capacity` more bytes.
     struct Disk {
         holds: Vec<u8>,
         room: usize,
@@ -321,12 +327,12 @@ mod tests {
         log.write_next_to(&mut out);
         assert_eq!(lines(&out), ["one", "tw"]);
         assert!(!log.trouble.borrow().is_empty());
-        // There is room again.
+        // Space becomes available again.
         out.to.room = usize::MAX;
         log.add(b"four\n");
         log.write_next_to(&mut out);
         let [_, _, told, "four"] = lines(&out)[..] else { panic!("{:?}", lines(&out)) };
-        assert!(told.contains(" WARN 2 log lines are missing here: "), "{told}");
+        assert!(told.contains(" WARN 2 log lines were dropped: "), "{told}");
         assert!(log.trouble.borrow().is_empty());
     }
 
@@ -337,7 +343,7 @@ mod tests {
         let mut out = Out::new(Disk { holds: Vec::new(), room: usize::MAX });
         let line = [&[b'x'; 1023][..], b"\n"].concat();
         (0..WAITING_BYTES_MAX / line.len() + 7).for_each(|_| log.add(&line));
-        log.add(b"short\n"); // it would fit, and stand before what is missing
+        log.add(b"short\n"); // would fit, but must not precede the warning
         assert_eq!(log.lock().waiting.len(), WAITING_BYTES_MAX);
         assert_eq!(*log.trouble.borrow(), NOT_TAKEN);
         log.write_next_to(&mut out);
@@ -345,7 +351,7 @@ mod tests {
         log.write_next_to(&mut out);
         let all = lines(&out);
         assert_eq!(all.len(), 1024 + 2);
-        assert!(all[1024].contains("8 log lines are missing here"), "{}", all[1024]);
+        assert!(all[1024].contains("8 log lines were dropped"), "{}", all[1024]);
         assert_eq!(all[1025], "after");
         assert!(log.trouble.borrow().is_empty());
     }

@@ -14,7 +14,8 @@ pub fn notify_stopping() {
     notify(NotifyState::Stopping);
 }
 
-/// A failure is only logged, because the node works without a service manager.
+/// Sends a state notification to systemd. A failure is only logged, because the node works without
+/// a service manager.
 fn notify(state: NotifyState<'_>) {
     let socket = std::env::var_os("NOTIFY_SOCKET").unwrap_or_default();
     let sent = match socket.as_bytes() {

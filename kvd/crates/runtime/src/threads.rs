@@ -1,8 +1,9 @@
-//! Threads of their own for what clients ask. What nodes say to each other runs on others, which get
-//! the greater share of a core that both want: however many clients there are and whatever they do,
-//! a node hears its peers and answers them. On the same threads, under overload, acknowledgements of
-//! replicas came too late by the thousand for requests that had been accepted. The price is that a
-//! request crosses to the other threads and back where it asks a replica.
+//! The dedicated thread pool for client requests.
+//!
+//! Peer traffic runs on separate threads, which get the larger share of a contended core. A node
+//! therefore keeps responding to its peers regardless of client load. With shared threads, overload
+//! delays replica acknowledgements until thousands of already accepted requests time out. The cost
+//! is that a request switches to the peer threads and back whenever it calls a replica.
 
 use crate::platform;
 use rustix::process::getpriority_process;
@@ -11,35 +12,37 @@ use std::io;
 use std::num::NonZero;
 use tokio::runtime::{Builder, Handle, Runtime};
 
-/// How much less a client's request counts than a peer's where both wait for a processor, in steps of
-/// niceness: a third of its share.
+/// The niceness added to client threads. On a contended core, a client thread gets a third of the
+/// CPU share of a peer thread.
 const NICER_BY: i32 = 5;
 
 thread_local! {
     static IS_FOR_CLIENTS: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Whether the caller runs on one of them.
+/// Returns whether the caller is running on a client thread.
 pub fn is_for_clients() -> bool {
     IS_FOR_CLIENTS.get()
 }
 
-/// How many threads either has: as many as there are processors for both together. With twice as many they wake
-/// each other up all the time, and a request takes a sixth more.
+/// Returns the number of worker threads in each of the two runtimes, which together have one thread
+/// per CPU. With twice as many, the threads wake each other constantly and a request costs a sixth
+/// more.
 pub fn workers() -> usize {
     std::thread::available_parallelism().map_or(1, NonZero::get).div_ceil(2)
 }
 
-/// The threads for clients, as long as this lives.
+/// The tokio runtime that serves client requests. Dropping this value shuts it down.
 pub struct ClientThreads(Option<Runtime>);
 
 impl ClientThreads {
-    /// Starts them.
+    /// Starts the client threads.
     ///
     /// # Errors
-    /// The system has none left.
+    ///
+    /// Fails if the operating system cannot create the threads.
     pub fn start() -> io::Result<Self> {
-        // Said once and for all: a thread inherits it from whichever thread starts it.
+        // Compute an absolute value once, because a thread inherits the niceness of its parent.
         let niceness = (getpriority_process(None).unwrap_or(0) + NICER_BY).min(19);
         let mut threads = Builder::new_multi_thread();
         threads.enable_all().worker_threads(workers()).thread_name("kvd-clients").on_thread_start(
@@ -52,18 +55,19 @@ impl ClientThreads {
         threads.build().map(|runtime| Self(Some(runtime)))
     }
 
-    /// To spawn on them.
+    /// Returns a handle for spawning tasks on the client threads.
     ///
     /// # Panics
-    /// Never: they are there until this is dropped.
+    ///
+    /// Never panics, because the runtime exists until this value is dropped.
     pub fn handle(&self) -> &Handle {
-        self.0.as_ref().expect("taken when dropped").handle()
+        self.0.as_ref().expect("the runtime is taken only on drop").handle()
     }
 }
 
 impl Drop for ClientThreads {
     fn drop(&mut self) {
-        // Whoever drops it must not wait, and need not: all that counts was drained before.
+        // The caller must not block, and has already drained all requests that matter.
         if let Some(runtime) = self.0.take() {
             runtime.shutdown_background();
         }

@@ -1,5 +1,7 @@
-//! The files of one data directory, as the log and the database see them: a real directory, or in
-//! tests a simulated one that loses power, tears writes and lies about syncs.
+//! The file interface used by the log and the database.
+//!
+//! Production code uses a real directory. Tests use a simulated disk that can lose power, tear
+//! writes and report success for syncs that it did not perform.
 
 use kvd_runtime::permissions::{create_private_dir, private_file, restrict};
 use kvd_runtime::platform;
@@ -11,97 +13,105 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
-/// A page of zeros.
 const PAGE: [u8; 4096] = [0; 4096];
 
-/// Bytes of a new file that are synced at once: what others sync meanwhile waits for it.
+/// The number of bytes written between syncs while a new file is zero-filled. The limit exists
+/// because concurrent syncs of other files wait for this data.
 const FILLED_AT_ONCE: u64 = 2 * 1024 * 1024;
 
 /// A flat set of named files.
 pub trait Disk: Send + Sync + fmt::Debug + 'static {
-    /// Every file's name, in no order.
+    /// Returns the names of all files, in unspecified order.
     fn list(&self) -> io::Result<Vec<String>>;
-    /// Opens a file; makes an empty one if it is not there.
+    /// Opens a file, creating an empty one if it does not exist.
     fn open(&self, name: &str) -> io::Result<Box<dyn DiskFile>>;
-    /// Gives a file another name. Durable only after [`Disk::sync_names`].
+    /// Renames a file. The change is durable only after [`Disk::sync_directory`].
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
-    /// Removes a file. Durable only after [`Disk::sync_names`].
+    /// Removes a file. The change is durable only after [`Disk::sync_directory`].
     fn remove(&self, name: &str) -> io::Result<()>;
-    /// Makes files that were made, renamed or removed so for good.
+    /// Makes all preceding file creations, renames and removals durable.
     fn sync_names(&self) -> io::Result<()>;
-    /// Length of a file, bytes.
+    /// Returns the length of a file in bytes.
     fn len(&self, name: &str) -> io::Result<u64> {
         self.open(name)?.len()
     }
-    /// What a file takes on the disk, bytes: less than its length where it has holes.
+    /// Returns the disk space allocated to a file, in bytes. For a sparse file this is less than
+    /// its length.
     fn used(&self, name: &str) -> io::Result<u64> {
         self.len(name)
     }
-    /// What room there is.
+    /// Returns the capacity and free space of the file system.
     fn room(&self) -> Room {
         Room::default()
     }
-    /// Where it is, for messages.
+    /// Returns the location of the directory, for use in messages.
     fn place(&self) -> String;
 }
 
-/// A file system's room. Zero total: unknown.
+/// The capacity and free space of a file system. A total of zero means that they are unknown.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Room {
-    /// In all, bytes.
+    /// The capacity of the file system in bytes.
     pub total_bytes: u64,
-    /// Of that, what kvd may still use.
+    /// The free space available to kvd, in bytes.
     pub free_bytes: u64,
-    /// Of that, what is free for others alone: on most file systems a part is kept for root.
+    /// The free space that is not available to kvd, in bytes. Most file systems reserve some space
+    /// for root.
     pub withheld_bytes: u64,
 }
 
 impl Room {
-    /// What is used, by whomever, and what kvd may still use: all that counts for how full it is.
+    /// Returns the used space plus the free space available to kvd, in bytes. Disk utilization is
+    /// measured against this value.
     pub fn usable_bytes(&self) -> u64 {
         self.total_bytes.saturating_sub(self.withheld_bytes)
     }
 }
 
-/// One file.
-#[allow(clippy::len_without_is_empty, reason = "a file is no collection")]
+/// An open file on a [`Disk`].
+#[allow(clippy::len_without_is_empty, reason = "a file is not a collection")]
 pub trait DiskFile: Send + Sync + fmt::Debug {
-    /// Length, bytes.
+    /// Returns the length of the file in bytes.
     fn len(&self) -> io::Result<u64>;
-    /// Fills `out` from `offset` on.
+    /// Reads exactly `out.len()` bytes starting at `offset`.
     fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()>;
-    /// The same if the system has it in memory; says whether it did. If not, the system begins to fetch it.
+    /// Reads into `out` if the range is in the page cache, and returns whether it was. Otherwise
+    /// starts prefetching the range.
     fn read_or_prefetch(&self, _offset: u64, _out: &mut [u8]) -> bool {
         false
     }
-    /// Writes all of `data` at `offset`. Durable only after [`DiskFile::sync`].
+    /// Writes all of `data` at `offset`. The write is durable only after [`DiskFile::sync`].
     fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()>;
-    /// Cuts the file, or extends it with zeros.
+    /// Truncates the file, or extends it with zeros.
     fn set_len(&self, len: u64) -> io::Result<()>;
-    /// Makes all writes durable, and the length.
+    /// Makes all preceding writes and the file length durable.
     fn sync(&self) -> io::Result<()>;
-    /// Has the next reads come from the disk and not from the system's cache, as far as it can be
-    /// had: after a sync that failed, what was to be synced is in the cache, marked clean, and not on
+    /// Evicts the file from the page cache, if possible, so that later reads come from the disk.
+    ///
+    /// After a failed sync, the page cache can hold pages that are marked clean but never reached
     /// the disk (Rebello et al., "Can Applications Recover from fsync Failures?", 2020).
     fn forget_cached(&self) -> io::Result<()> {
         Ok(())
     }
-    /// Makes a new file `len` bytes of zeros that were written to the disk: later syncs then have no metadata to
-    /// write.
+    /// Writes `len` zero bytes to a new file and syncs them, so that later syncs do not have to
+    /// update file system metadata.
     fn fill(&self, len: u64) -> io::Result<()>;
-    /// Makes it `len` bytes of zeros that take their room on the disk at once.
+    /// Replaces the contents of the file with `len` zero bytes and allocates their disk space
+    /// immediately.
     fn allocate(&self, len: u64) -> io::Result<()>;
-    /// Whether it could have `more` bytes, by trying: [`Disk::room`] knows of no quota. Where it cannot be
-    /// tried, yes. The file stays as it is.
+    /// Tests whether the file can grow by `more` bytes, and leaves it unchanged. A trial allocation
+    /// is necessary because [`Disk::disk_space`] does not reflect quotas. Returns `true` if trial
+    /// allocations are not supported.
     fn can_grow(&self, more: u64) -> io::Result<bool>;
 }
 
-/// Whether an error says that there is no room: on the disk, or for this user, project or volume on it.
+/// Returns whether an error means that the disk is full or that a user, project or volume quota is
+/// exhausted.
 pub fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// [`DiskFile::allocate`] where nothing better is known.
+/// Implements [`DiskFile::allocate`] with ordinary writes, for systems without preallocation.
 pub fn write_zeros(file: &dyn DiskFile, len: u64) -> io::Result<()> {
     file.set_len(0)?;
     for at in (0..len).step_by(PAGE.len()) {
@@ -110,8 +120,10 @@ pub fn write_zeros(file: &dyn DiskFile, len: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// [`DiskFile::fill`] where nothing better is known. A page at a time: a longer write makes the page cache keep the
-/// file in longer pieces, and each is then written whole again.
+/// Implements [`DiskFile::zero_fill`] with buffered writes, for systems without direct I/O.
+///
+/// The file is written one page at a time. Larger writes would make the page cache use larger
+/// folios, and every later write would cause a whole folio to be written back.
 pub fn fill_by_pages(file: &dyn DiskFile, len: u64) -> io::Result<()> {
     for at in (0..len).step_by(PAGE.len()) {
         file.write_at(at, &PAGE)?;
@@ -123,14 +135,14 @@ pub fn fill_by_pages(file: &dyn DiskFile, len: u64) -> io::Result<()> {
     file.sync()
 }
 
-/// A directory of the operating system.
+/// A [`Disk`] backed by a directory in the local file system.
 #[derive(Debug)]
 pub struct RealDisk {
     path: PathBuf,
 }
 
 impl RealDisk {
-    /// The directory at `path`, made if it is not there.
+    /// Opens the directory at `path`, creating it if it does not exist.
     pub fn new(path: &Path) -> io::Result<Self> {
         create_private_dir(path)?;
         restrict(path, |_| true);
@@ -167,7 +179,7 @@ impl Disk for RealDisk {
     }
 
     fn len(&self, name: &str) -> io::Result<u64> {
-        // Not by opening it: that would make a file again that was just renamed.
+        // Opening the file would recreate it if it has just been renamed.
         Ok(fs::metadata(self.path.join(name))?.len())
     }
 
@@ -182,7 +194,7 @@ impl Disk for RealDisk {
                 free_bytes: fs.f_bavail * fs.f_frsize,
                 withheld_bytes: fs.f_bfree.saturating_sub(fs.f_bavail) * fs.f_frsize,
             },
-            Err(_) => Room::default(), // shown as unknown
+            Err(_) => Room::default(), // reported as unknown
         }
     }
 
@@ -191,7 +203,8 @@ impl Disk for RealDisk {
     }
 }
 
-/// Does what may have to wait for a disk: a thread that serves requests has another take its place meanwhile.
+/// Runs work that may block on the disk. On a tokio worker thread, the worker's other tasks are
+/// handed to another thread first.
 fn waiting<T>(work: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
@@ -208,7 +221,7 @@ impl DiskFile for RealFile {
     }
 
     fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        // Most is in the system's memory, and there at once.
+        // Fast path: most reads hit the page cache.
         if platform::read_cached(&self.0, offset, out) {
             return Ok(());
         }
@@ -260,13 +273,13 @@ impl DiskFile for RealFile {
     }
 }
 
-/// A file as redb wants it. The first error is kept: redb tells it once, and from then on only
-/// that there was one.
+/// Adapts a [`DiskFile`] to redb's storage interface, and saves the first I/O error. redb returns
+/// that error only once, and afterwards reports only that an earlier operation failed.
 #[derive(Debug)]
 pub struct Backend {
-    /// The file.
+    /// The underlying database file.
     pub file: Box<dyn DiskFile>,
-    /// Shared with whoever wants to say what went wrong.
+    /// The first I/O error, shared with the code that reports why the store stopped.
     pub first_error: Arc<OnceLock<String>>,
 }
 
@@ -306,7 +319,7 @@ impl redb::StorageBackend for Backend {
 mod tests {
     use super::*;
 
-    /// What this thread has had written to disks.
+    /// Returns the number of bytes that this thread has caused to be written to disk.
     fn written() -> u64 {
         let io = fs::read_to_string("/proc/thread-self/io").unwrap();
         let line = io.lines().find_map(|line| line.strip_prefix("write_bytes: ")).unwrap();
@@ -321,12 +334,12 @@ mod tests {
             let file = disk.open("file").unwrap();
             file.fill(len as u64).unwrap();
             assert_eq!(file.len().unwrap(), len as u64);
-            assert!(disk.used("file").unwrap() >= len as u64, "there are holes");
+            assert!(disk.used("file").unwrap() >= len as u64, "the file is sparse");
             let before = written();
             file.write_at(0, &[2; PAGE.len()]).unwrap();
             file.sync().unwrap();
             let more = written() - before;
-            assert!(more <= 4 * PAGE.len() as u64, "{more} bytes for a page");
+            assert!(more <= 4 * PAGE.len() as u64, "a one-page write caused {more} bytes of disk writes");
         }
     }
 
@@ -346,6 +359,6 @@ mod tests {
         file.write_at(PAGES as u64 / 2 * 4096, &[2; 4096]).unwrap();
         file.sync().unwrap();
         let more = written() - before;
-        assert!(more <= 16 * 4096, "{more} bytes for a page");
+        assert!(more <= 16 * 4096, "a one-page write caused {more} bytes of disk writes");
     }
 }

@@ -1,23 +1,25 @@
-//! Why storage did not do what it was asked.
+//! The error type for store operations.
 
 use kvd_core::version::object::WriteRefused;
 
-/// Why storage did not do what it was asked.
+/// An error returned by a store operation.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StoreError {
-    /// The disk failed. Writes under way are in doubt.
+    /// The store has stopped, usually because of a disk failure. Writes that were in flight may or
+    /// may not be durable.
     #[error("storage stopped: {0}")]
     Stopped(String),
-    /// Too much waits to be written. Nothing was done.
-    #[error("too many writes wait for the disk")]
+    /// The write queue is full. The write was not applied.
+    #[error("the storage write queue is full")]
     Overloaded,
-    /// The record's checksum fails. It is logged and counted.
-    #[error("the copy failed its checksum")]
+    /// The record failed checksum verification. The failure has been logged and counted.
+    #[error("corrupt record: checksum verification failed")]
     BadRecord,
-    /// There is no room for another hint for that node. Nothing was done.
-    #[error("the hints for that node take all the room they may")]
+    /// The hint storage for the target node is full. The hint was not stored.
+    #[error("hint storage for the target node is full (see --hint-mib)")]
     HintsFull,
-    /// A client write over a limit. Nothing was done.
+    /// A client write was rejected, for example because it exceeds a limit. The write was not
+    /// applied.
     #[error(transparent)]
     Refused(#[from] WriteRefused),
 }

@@ -1,21 +1,27 @@
-//! Whose directory this is, and which life of the node this start begins.
+//! The data directory: its lock, the node's identity, and the incarnation and boot ID of each
+//! start.
 //!
-//! `identity.toml` says it outside the database, the database's `meta` table inside; they must
-//! match. `LOCK` keeps a second process out and holds the process id of the one inside.
+//! The identity is stored both in `identity.toml` and in the database's `meta` table, and the two
+//! must match. The `LOCK` file excludes other processes and contains the owner's process ID.
 //!
-//! The incarnation goes on only after a clean stop, and only if nothing was put back since: a node
-//! that may have lost writes must not use the actors that named them. So a clean stop leaves the
-//! same random mark in both places as its last act; a start that finds them alike takes both away
-//! and may resume the incarnation. It begins one of its own all the same, and resumes the last only
-//! when the other members have confirmed that no later start was seen ([`kvd_core::membership::start`]):
-//! that the whole directory is no older copy, it cannot know.
+//! # Incarnations
 //!
-//! Every start also leaves a new random number in both places, the life. A database that names
-//! another than the last was put back from an older copy, or this file was: acknowledged writes may
-//! be missing. So they may where the log is damaged, the database is gone, or peers saw later starts
-//! or were told of more than the log holds.
-//! The directory then remembers that it lost data until the node is level with its replicas
-//! ([`kvd_core::membership::read_eligibility`]).
+//! A node that may have lost writes must not reuse the actors that created them. An incarnation
+//! therefore continues only after a clean shutdown, and only if no files have been restored from a
+//! backup since. As its last step, a clean shutdown writes the same random stop mark to the file
+//! and the database. A start that finds matching marks removes them and may resume the incarnation.
+//!
+//! A node cannot tell by itself whether its entire directory is an older copy. Every start
+//! therefore begins a new incarnation, and resumes the previous one only after the other members
+//! confirm that they have seen no later start ([`kvd_core::membership::start`]).
+//!
+//! # Detecting data loss
+//!
+//! Every start also writes a new random boot ID to the file and the database. If the boot IDs
+//! differ, one of the two was restored from an older copy, and acknowledged writes may be missing.
+//! Writes may also be missing if the log is corrupt, the database is gone, or peers have seen a
+//! later start or log position. In all of these cases the directory persists a data-loss flag until
+//! the node is back in sync with its replicas ([`kvd_core::membership::read_eligibility`]).
 
 use kvd_core::id::{Incarnation, Uid};
 use kvd_core::membership::feature::Level;
@@ -28,9 +34,10 @@ use std::fs::{self, File, TryLockError};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-/// Version of the directory's layout. Version 1 has no lives; up to version 2 no record stays in the log,
-/// which a kvd that knows no more uses again; up to version 3 no record is in a run, where such a kvd does not
-/// look. All are read.
+/// The newest supported format version of the data directory. All older versions can be read.
+///
+/// Version 1 has no boot IDs. Version 3 keeps large records in the log, whose segments an older
+/// release would recycle. Version 4 adds sorted runs, which an older release would not read.
 ///
 /// Each version after 4 means that the next protocol level is active. A build that does not support
 /// that level rejects the directory by its version, without having to know any new key in the file.
@@ -45,115 +52,127 @@ const fn format_of(level: Level) -> u32 {
 
 const LOCK_FILE: &str = "LOCK";
 const IDENTITY_FILE: &str = "identity.toml";
-/// In the root of a new ext4 volume.
+/// A directory that exists in the root of every new ext4 volume.
 const LOST_AND_FOUND: &str = "lost+found";
-/// Log and database, within the directory.
+/// The subdirectory that contains the log and the database.
 pub const STORE_DIR: &str = "store";
 
-/// Why a data directory cannot be used. Each text ends in what to try.
+/// An error that prevents a data directory from being used. The messages end with a suggested
+/// remedy.
 #[derive(Debug, thiserror::Error)]
 pub enum DirectoryError {
-    /// Another process has it.
+    /// Another process holds the directory's lock.
     #[error(
-        "data directory {0} is locked: another kvd runs on it; stop that one, or give this one its own --data-dir"
+        "data directory {0} is locked by another kvd process; stop that process, or use a \
+         different --data-dir"
     )]
     Locked(PathBuf),
-    /// It holds something else.
+    /// The directory contains files that do not belong to kvd.
     #[error(
-        "{0} is not a kvd data directory: it holds {1} but no {IDENTITY_FILE}; give kvd an empty or new --data-dir"
+        "{0} is not a kvd data directory: it contains {1} but no {IDENTITY_FILE}; use an empty \
+         or new --data-dir"
     )]
     Foreign(PathBuf, String),
-    /// Files of two nodes were mixed.
+    /// The directory contains files from two different nodes.
     #[error(
-        "data directory {path} mixes two nodes: {IDENTITY_FILE} names node {outside}, the database node {inside}; restore the files of one of them, or start with an empty --data-dir"
+        "data directory {path} contains files from two nodes: {IDENTITY_FILE} belongs to node \
+         {outside}, but the database belongs to node {inside}; restore the files of a single \
+         node, or start with an empty --data-dir"
     )]
     Mixed {
-        /// The directory.
+        /// The path of the data directory.
         path: PathBuf,
-        /// Node in the identity file.
+        /// The node UID in the identity file.
         outside: Uid,
-        /// Node in the database.
+        /// The node UID in the database.
         inside: Uid,
     },
-    /// A file of the database is gone, or is empty.
+    /// A database file is missing or empty.
     #[error(
-        "data directory {0} has lost {STORE_DIR}/{1}: {IDENTITY_FILE} is there, that file is missing or empty; restore it, or empty {STORE_DIR}/ to start with nothing: the node then fills from its replicas before it votes"
+        "data directory {0} contains {IDENTITY_FILE}, but {STORE_DIR}/{1} is missing or empty; \
+         restore that file, or delete the contents of {STORE_DIR}/ to start without data (the \
+         node then recovers its data from other replicas before it counts toward read quorums)"
     )]
     DatabaseMissing(PathBuf, String),
-    /// Made by a newer kvd.
+    /// The directory was written by a newer release of kvd.
     #[error(
-        "data directory {path} has format {found}, this kvd reads formats 1 to {FORMAT}; use the kvd that wrote it"
+        "data directory {path} has format version {found}, but this release supports only \
+         versions 1 to {FORMAT}; use the kvd release that wrote it"
     )]
     Format {
-        /// The directory.
+        /// The path of the data directory.
         path: PathBuf,
-        /// Its format.
+        /// The format version found in the identity file.
         found: u32,
     },
-    /// The identity file is damaged.
-    #[error("{0} cannot be read: {1}; restore it from a backup")]
+    /// The identity file is corrupt.
+    #[error("failed to parse {0}: {1}; restore the file from a backup")]
     Damaged(PathBuf, String),
-    /// The disk says no.
-    #[error("data directory {path}: {action} failed")]
+    /// An I/O operation on the directory or one of its files failed.
+    #[error("failed to {action} {path}")]
     Io {
-        /// The file or directory.
+        /// The path of the affected file or directory.
         path: PathBuf,
-        /// What was tried.
+        /// The operation that failed, as a verb phrase.
         action: &'static str,
-        /// What came back.
+        /// The error returned by the operating system.
         source: io::Error,
     },
 }
 
-/// What `identity.toml` says.
+/// The contents of `identity.toml`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Facts {
     format: u32,
     uid: String,
     incarnation: String,
-    /// Starts so far.
+    /// The number of times that the node has started.
     starts: u64,
-    /// What the last clean stop left here and in the database. Taken away by the next start.
+    /// The random mark that the last clean shutdown wrote to this file and the database. The next
+    /// start removes it.
     stop_mark: Option<String>,
-    /// The database exists. False only until the very first start got that far.
+    /// Whether the database has been created. False until the first start has created it.
     born: bool,
-    /// Lives of which the database may name any: the last start's, and while one is being written
-    /// into its files, what they named before. Empty if an older kvd was the last to start.
+    /// The boot IDs that the shards may contain: that of the last start and, while it is being
+    /// written to the shards, their previous ones. Empty if the last start was by a release without
+    /// boot IDs.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     lives: Vec<String>,
-    /// Acknowledged writes may be missing here, and have not come back from replicas yet.
+    /// Whether acknowledged writes may be missing and have not been recovered from other replicas
+    /// yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     lost_data: bool,
 }
 
-/// A locked directory and who lives in it.
+/// A locked data directory and the identity of the node that owns it.
 #[derive(Debug)]
 pub struct Directory {
     path: PathBuf,
     facts: Facts,
     uid: Uid,
-    /// The one in use.
+    /// The incarnation currently in use.
     incarnation: Incarnation,
-    /// The one this start began.
+    /// The new incarnation created by this start.
     begun: Incarnation,
-    /// The last start's, if it ended cleanly and nobody has confirmed or denied it yet.
+    /// The previous incarnation, if it ended with a clean shutdown and peers have not yet confirmed
+    /// or rejected it.
     resumable: Option<Incarnation>,
-    /// How far the log had got by what this start found of it.
+    /// The log position recovered at this start.
     recovered: u64,
-    /// This start knows that data was lost, whether or not that has come back meanwhile.
+    /// Whether this start has learned of a data loss, even if the data has been recovered since.
     knows_loss: bool,
     _lock: File,
 }
 
 impl Directory {
-    /// Locks `path` (made if it is not there) and reads who lives in it. The store then begins a
-    /// life in it, once it has seen what the database says.
+    /// Locks the directory at `path`, creating it if necessary, and reads the node's identity. The
+    /// store then calls [`DataDirectory::begin_boot`] once it has read the database.
     pub fn open(path: &Path) -> Result<Self, DirectoryError> {
-        create_private_dir(path).map_err(io_error(path, "making it"))?;
+        create_private_dir(path).map_err(io_error(path, "create the data directory"))?;
         if let Ok(parent) = path.canonicalize().map(|path| path.join("..")) {
             let synced = File::open(&parent).and_then(|parent| parent.sync_all());
-            synced.map_err(io_error(path, "making it for good"))?;
+            synced.map_err(io_error(path, "sync the parent of the data directory"))?;
         }
         let lock = lock(path)?;
         let facts = match read_facts(path)? {
@@ -162,7 +181,7 @@ impl Directory {
         };
         let uid = parse_hex(path, &facts.uid).map(Uid)?;
         let incarnation = parse_hex(path, &facts.incarnation).map(Incarnation)?;
-        // Only now is the directory known to be a node's.
+        // Change permissions only now that the directory is known to belong to a node.
         restrict(path, is_node_file);
         let directory = Self {
             path: path.to_owned(),
@@ -176,15 +195,16 @@ impl Directory {
             _lock: lock,
         };
         if directory.is_new() {
-            directory.write_facts()?; // before there is a database that names this node
+            directory.write_facts()?; // must be durable before a database refers to this node
         }
         Ok(directory)
     }
 
-    /// Begins a life on a database that names these `lives`, one in each of its files. If the last
-    /// one ended cleanly, which `mark_inside`, what the database says that stop left, tells, its
-    /// incarnation may be resumed. Returns the number to be written into every file; then
-    /// [`Directory::life_begun`].
+    /// Begins a new boot, given the stop mark and the per-shard boot IDs found in the database. The
+    /// previous incarnation may be resumed if the stop mark matches the one in the identity file.
+    ///
+    /// Returns the new boot ID. The caller must write it to every shard and then call
+    /// [`DataDirectory::finish_boot`].
     pub fn begin_life(
         &mut self,
         mark_inside: Option<u128>,
@@ -196,16 +216,18 @@ impl Directory {
         self.resumable = Some(self.incarnation).filter(|_| ended_cleanly);
         let known = |life: &Option<u128>| self.facts.lives.contains(&life_name(*life));
         if self.facts.born {
-            // The mark is left inside before it is outside, and taken away outside before it is
-            // inside: one outside that is not inside as well is of a database that was replaced.
+            // The mark is written to the database first and removed from the identity file first. A
+            // mark that is only in the identity file therefore means that the database was
+            // replaced.
             let replaced = mark_outside.is_some() && !ended_cleanly;
             if replaced || (!self.facts.lives.is_empty() && !lives.iter().all(known)) {
-                self.note_lost_data("the database is from another time than its directory");
+                self.note_lost_data("the database or identity.toml was restored from an older copy");
             }
             self.begin();
         }
         let life = clock::random_u128();
-        // Killed before it is in every file, the next start finds some of these.
+        // After a crash while the shards are being updated, the next start may find any of these
+        // IDs.
         let may_be_found = lives.iter().copied().chain([Some(life)]);
         let may_be_found: BTreeSet<String> = may_be_found.map(life_name).collect();
         self.facts.lives = may_be_found.into_iter().collect();
@@ -215,26 +237,29 @@ impl Directory {
         Ok(life)
     }
 
-    /// Whether a life was begun here to the end: there is a log. Asked before the next begins.
+    /// Returns whether an earlier boot completed, which means that a log exists. Must be called
+    /// before [`DataDirectory::begin_boot`].
     pub fn has_begun(&self) -> bool {
         self.facts.born && matches!(&self.facts.lives[..], [life] if *life != life_name(None))
     }
 
-    /// The database names `life` in every file, and there is a log: one that names an earlier is from now on an older
-    /// copy.
+    /// Records that every shard contains `boot_id` and that the log exists. From now on, a shard
+    /// with an earlier boot ID is recognized as an older copy.
     pub fn life_begun(&mut self, life: u128) -> Result<(), DirectoryError> {
         self.facts.lives = vec![life_name(Some(life))];
         self.write_facts()
     }
 
-    /// The database is gone, all of it: this start makes a new one, and another incarnation.
+    /// Records that the entire database is missing. This start creates a new database and a new
+    /// incarnation.
     pub fn wiped(&mut self) -> Result<(), DirectoryError> {
         self.begin();
         self.facts.born = false;
-        self.lost_data("the store is empty, though this node had one")
+        self.lost_data("the store directory is empty, but this node previously had a database")
     }
 
-    /// Acknowledged writes may be missing, says `why`. Remembered until [`Directory::is_level`].
+    /// Persists the data-loss flag and logs `why`. The flag stays set until
+    /// [`DataDirectory::clear_data_loss`] is called.
     pub fn lost_data(&mut self, why: &str) -> Result<(), DirectoryError> {
         self.note_lost_data(why);
         self.write_facts()
@@ -244,49 +269,52 @@ impl Directory {
         (self.facts.lost_data, self.knows_loss) = (true, true);
         tracing::error!(
             why,
-            "acknowledged writes may be missing here: no vote until they are back"
+            "possible loss of acknowledged writes; this node does not count toward read quorums \
+             until it is back in sync"
         );
     }
 
-    /// All that may have been missing has come back from replicas.
+    /// Clears the data-loss flag after all missing writes have been recovered from other replicas.
     pub fn is_level(&mut self) -> Result<(), DirectoryError> {
         self.facts.lost_data = false;
         self.write_facts()
     }
 
-    /// Whether acknowledged writes may be missing.
+    /// Returns whether acknowledged writes may be missing.
     pub fn has_lost_data(&self) -> bool {
         self.facts.lost_data
     }
 
-    /// Every other member has confirmed that it saw no later start: goes on with the last life, if
-    /// it can be. Returns it.
+    /// Resumes and returns the previous incarnation, if it is resumable. Call this after every
+    /// other member has confirmed that it saw no later start.
     pub fn resume(&mut self) -> Option<Incarnation> {
         self.incarnation = self.resumable.take()?;
         Some(self.incarnation)
     }
 
-    /// Another member has seen `later` starts of this node: this directory is an older copy, and
-    /// has forgotten writes. Begins another life, beyond them.
+    /// Handles a peer's report that it has seen start number `later` of this node, which means that
+    /// the directory is an older copy and has lost writes. Begins and returns a new incarnation
+    /// with a higher start count.
     pub fn forgot(&mut self, later: u64) -> Result<Incarnation, DirectoryError> {
         self.resumable = None;
         self.begin();
         self.facts.starts = self.facts.starts.max(later) + 1;
-        self.lost_data("peers have seen later starts of this node")?;
+        self.lost_data("a peer has seen a later start of this node")?;
         Ok(self.incarnation)
     }
 
-    /// Another member was told of more than the log holds: it is from a copy made while the node ran,
-    /// or its end is gone. False if this start knows already that data was lost.
+    /// Handles a peer's report of a log position beyond the recovered one. Either the log was
+    /// restored from a copy taken while the node was running, or its tail was lost. Returns false
+    /// if this start already knows of a data loss.
     pub fn forgot_data(&mut self) -> Result<bool, DirectoryError> {
         if self.knows_loss {
             return Ok(false);
         }
         self.resumable = None;
-        self.lost_data("peers were told of more than is left").map(|()| true)
+        self.lost_data("a peer has seen a later WAL position than this node recovered").map(|()| true)
     }
 
-    /// The log had got so far, by what is left of it.
+    /// Sets the log position that was recovered at startup.
     pub fn recovered(&mut self, position: u64) {
         self.recovered = position;
     }
@@ -297,15 +325,15 @@ impl Directory {
         self.facts.incarnation = self.begun.to_string();
     }
 
-    /// Everything is on disk, and the database holds `mark`: the next start may go on with this
-    /// life.
+    /// Records a clean shutdown, so that the next start may resume this incarnation. All data must
+    /// be durable, and the database must already contain `mark`.
     pub fn stopped_cleanly(&mut self, mark: u128) -> Result<(), DirectoryError> {
         self.facts.incarnation = self.incarnation.to_string();
         self.facts.stop_mark = Some(format!("{mark:032x}"));
         self.write_facts()
     }
 
-    /// The cluster's active protocol level.
+    /// Returns the cluster's active protocol level.
     pub fn protocol_level(&self) -> Level {
         Level(Level::UNANNOUNCED.0 + self.facts.format - FORMAT_UNANNOUNCED)
     }
@@ -316,17 +344,17 @@ impl Directory {
         self.write_facts().inspect_err(|_| self.facts.format = before)
     }
 
-    /// The node that lives here.
+    /// Returns the UID of the node that owns this directory.
     pub fn uid(&self) -> Uid {
         self.uid
     }
 
-    /// This life of it.
+    /// Returns the node's current incarnation.
     pub fn incarnation(&self) -> Incarnation {
         self.incarnation
     }
 
-    /// This start, as it is told to the other members.
+    /// Returns the description of this start that is announced to the other members.
     pub fn start(&self) -> Start {
         Start {
             count: self.facts.starts,
@@ -336,22 +364,24 @@ impl Directory {
         }
     }
 
-    /// Whether the database is still to be made.
+    /// Returns whether the database has yet to be created.
     pub fn is_new(&self) -> bool {
         !self.facts.born
     }
 
-    /// Whether the last stop was clean, by the file alone. True until a life begins.
+    /// Returns whether the identity file has a stop mark, which indicates a clean shutdown.
+    /// [`DataDirectory::begin_boot`] removes the mark.
     pub fn says_stopped_cleanly(&self) -> bool {
         self.facts.stop_mark.is_some()
     }
 
-    /// The directory.
+    /// Returns the path of the data directory.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Replaces the file whole: a crash leaves the old one or the new one.
+    /// Replaces the identity file atomically, so that a crash leaves either the old or the new
+    /// version.
     fn write_facts(&self) -> Result<(), DirectoryError> {
         let target = self.path.join(IDENTITY_FILE);
         let temporary = self.path.join("identity.toml.new");
@@ -364,7 +394,7 @@ impl Directory {
             fs::rename(&temporary, &target)?;
             File::open(&self.path)?.sync_all()
         };
-        write().map_err(io_error(&target, "writing it"))
+        write().map_err(io_error(&target, "write"))
     }
 }
 
@@ -376,7 +406,8 @@ fn is_node_file(name: &str) -> bool {
         || [LOCK_FILE, STORE_DIR, LOST_AND_FOUND].contains(&name)
 }
 
-/// A life as the file names it; a new database names none.
+/// Formats a boot ID for the identity file. A new database has no boot ID, which is written as
+/// `none`.
 fn life_name(life: Option<u128>) -> String {
     life.map_or_else(|| "none".into(), |life| format!("{life:032x}"))
 }
@@ -384,15 +415,15 @@ fn life_name(life: Option<u128>) -> String {
 fn lock(path: &Path) -> Result<File, DirectoryError> {
     let file = path.join(LOCK_FILE);
     let lock = private_file().create(true).truncate(false).write(true).open(&file);
-    let lock = lock.map_err(io_error(&file, "opening it"))?;
+    let lock = lock.map_err(io_error(&file, "open the lock file"))?;
     match lock.try_lock() {
         Ok(()) => {
             let process_id = format!("{}\n", std::process::id());
             let written = lock.set_len(0).and_then(|()| (&lock).write_all(process_id.as_bytes()));
-            written.map(|()| lock).map_err(io_error(&file, "writing it"))
+            written.map(|()| lock).map_err(io_error(&file, "write the lock file"))
         }
         Err(TryLockError::WouldBlock) => Err(DirectoryError::Locked(path.to_owned())),
-        Err(TryLockError::Error(source)) => Err(io_error(&file, "locking it")(source)),
+        Err(TryLockError::Error(source)) => Err(io_error(&file, "lock")(source)),
     }
 }
 
@@ -401,7 +432,7 @@ fn read_facts(path: &Path) -> Result<Option<Facts>, DirectoryError> {
     let text = match fs::read_to_string(&file) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(io_error(&file, "reading it")(error)),
+        Err(error) => return Err(io_error(&file, "read")(error)),
     };
     let facts: Facts = toml::from_str(&text)
         .map_err(|error| DirectoryError::Damaged(file, error.message().to_owned()))?;
@@ -412,8 +443,8 @@ fn read_facts(path: &Path) -> Result<Option<Facts>, DirectoryError> {
 }
 
 fn new_facts(path: &Path) -> Result<Facts, DirectoryError> {
-    for entry in fs::read_dir(path).map_err(io_error(path, "listing it"))? {
-        let name = entry.map_err(io_error(path, "listing it"))?.file_name();
+    for entry in fs::read_dir(path).map_err(io_error(path, "list the data directory"))? {
+        let name = entry.map_err(io_error(path, "list the data directory"))?.file_name();
         let name = name.to_string_lossy().into_owned();
         if ![LOCK_FILE, "identity.toml.new", LOST_AND_FOUND].contains(&&*name) {
             return Err(DirectoryError::Foreign(path.to_owned(), name));
@@ -433,7 +464,7 @@ fn new_facts(path: &Path) -> Result<Facts, DirectoryError> {
 
 fn parse_hex(path: &Path, digits: &str) -> Result<u128, DirectoryError> {
     u128::from_str_radix(digits, 16).map_err(|_| {
-        let why = format!("{digits:?} is not 32 hexadecimal digits");
+        let why = format!("{digits:?} is not a 32-digit hexadecimal number");
         DirectoryError::Damaged(path.join(IDENTITY_FILE), why)
     })
 }
@@ -447,7 +478,7 @@ fn io_error(path: &Path, action: &'static str) -> impl FnOnce(io::Error) -> Dire
 mod tests {
     use super::*;
 
-    /// Starts on a database that says it was left with `mark`.
+    /// Simulates a start with a database that contains the stop mark `mark`.
     fn start(path: &Path, mark: Option<u128>) -> Directory {
         let mut directory = Directory::open(path).unwrap();
         let lives = directory.facts.lives.clone();
@@ -464,11 +495,11 @@ mod tests {
         let killed = open().begin_life(None, &[None, None]).unwrap();
         let mut first = open();
         let life = first.begin_life(None, &[Some(killed), None]).unwrap();
-        assert!(!first.has_lost_data(), "killed before a new database named any");
+        assert!(!first.has_lost_data(), "a crash during the first boot is not data loss");
         first.life_begun(life).unwrap();
         drop(first);
         let first = life;
-        // Killed while the second was being written into the files: nothing is lost.
+        // A crash while the second boot ID is being written to the shards is not data loss.
         let second = open().begin_life(None, &[Some(first), Some(first)]).unwrap();
         let mut third = open();
         let life = third.begin_life(None, &[Some(second), Some(first)]).unwrap();
@@ -478,10 +509,10 @@ mod tests {
         for older in [Some(second), None] {
             let mut directory = open();
             let next = directory.begin_life(None, &[Some(life), older]).unwrap();
-            assert!(directory.has_lost_data(), "a file names {older:?}");
+            assert!(directory.has_lost_data(), "a shard has boot ID {older:?}");
             directory.life_begun(next).unwrap();
             drop(directory);
-            assert!(open().has_lost_data(), "until it is level");
+            assert!(open().has_lost_data(), "the flag must persist until it is cleared");
             open().is_level().unwrap();
             open().life_begun(life).unwrap();
         }
@@ -495,7 +526,7 @@ mod tests {
         drop(first);
         let mut wiped = Directory::open(dir.path()).unwrap();
         wiped.wiped().unwrap();
-        assert!(wiped.is_new(), "also for a start after one that was killed here");
+        assert!(wiped.is_new(), "the state must survive a crash at this point");
         let begun = wiped.incarnation();
         wiped.begin_life(None, &[None]).unwrap();
         assert_eq!((wiped.uid(), wiped.start().count), (uid, 2));
@@ -511,10 +542,10 @@ mod tests {
         first.stopped_cleanly(7).unwrap();
         drop(first);
         let mut second = start(dir.path(), Some(7));
-        assert_ne!(second.incarnation(), incarnation, "nobody has confirmed it yet");
+        assert_ne!(second.incarnation(), incarnation, "peers have not confirmed the incarnation yet");
         assert_eq!(second.resume(), Some(incarnation));
         assert_eq!((second.uid(), second.incarnation()), (uid, incarnation));
-        drop(second); // as after a kill -9
+        drop(second); // simulates kill -9
         let mut third = start(dir.path(), None);
         assert_eq!(third.uid(), uid);
         assert_eq!(third.resume(), None);
@@ -530,9 +561,9 @@ mod tests {
             let incarnation = before.incarnation();
             before.stopped_cleanly(left).unwrap();
             drop(before);
-            assert_eq!(start(dir.path(), found).resume(), None, "{incarnation} goes on");
+            assert_eq!(start(dir.path(), found).resume(), None, "incarnation {incarnation} was resumed");
         }
-        // And an identity of another time: the database was left, this file was not.
+        // The reverse case: the database has a stop mark, but the restored identity file does not.
         drop(start(dir.path(), None));
         assert_eq!(start(dir.path(), Some(9)).resume(), None);
     }
@@ -551,10 +582,10 @@ mod tests {
         assert_eq!(older.resume(), None);
         older.stopped_cleanly(8).unwrap();
         drop(older);
-        assert_eq!(start(dir.path(), Some(8)).start().count, 11, "it is remembered");
+        assert_eq!(start(dir.path(), Some(8)).start().count, 11, "the start count must be persisted");
     }
 
-    /// Samples as those of `kvd/tests/formats.rs`: never changed.
+    /// The sample files are in `kvd/tests/formats` and must never change.
     #[test]
     fn an_identity_of_every_format_is_read_and_written_as_the_newest() {
         let facts = Facts {

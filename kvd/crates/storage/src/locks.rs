@@ -1,5 +1,5 @@
-//! Locks that a panic leaves usable. What they guard is whole between any two statements, and a panic
-//! in a thread of the store stops the store.
+//! Lock helpers that ignore poisoning. This is safe because the guarded data is consistent between
+//! any two statements, and a panic in a storage thread stops the store.
 
 use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 

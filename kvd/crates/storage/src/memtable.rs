@@ -12,23 +12,23 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// What an entry takes of memory beside its bytes, about.
+/// The approximate memory overhead of one entry, in addition to its key and value.
 const ENTRY_BYTES: usize = 160;
 
-/// The newest state of some keys and facts.
+/// The latest state of recently written records, hints and node metadata entries.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Memtable {
-    /// Stored key → record.
+    /// The records, by stored key.
     pub records: Sorted,
-    /// Uid and stored key → record.
+    /// The hints, by target UID and stored key.
     pub hints: Sorted,
-    /// Name → value; an empty value: the fact is gone.
+    /// The node metadata entries, by name. An empty value marks a removed entry.
     pub facts: BTreeMap<String, Bytes>,
     bytes: usize,
 }
 
 impl Memtable {
-    /// Takes in one more entry, over an older one of the same key.
+    /// Inserts an entry, replacing any older entry with the same key.
     pub fn insert(&mut self, entry: Entry) {
         match entry {
             Entry::Record { space, key, value } => {
@@ -48,7 +48,7 @@ impl Memtable {
         }
     }
 
-    /// The records of one space, by their keys in it.
+    /// Returns the map that holds the entries of a namespace.
     pub fn of(&self, space: Space) -> &Sorted {
         match space {
             Space::Records => &self.records,
@@ -56,12 +56,12 @@ impl Memtable {
         }
     }
 
-    /// What it takes of memory, bytes.
+    /// Returns the approximate memory usage in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Whether there is nothing in it.
+    /// Returns whether the memtable has no records, hints or node metadata entries.
     pub fn is_empty(&self) -> bool {
         self.records.is_empty() && self.hints.is_empty() && self.facts.is_empty()
     }
@@ -70,27 +70,27 @@ impl Memtable {
 /// The active memtable, and the frozen one that is being flushed.
 #[derive(Debug, Default)]
 pub struct Memtables {
-    /// What was written since the last freeze.
+    /// The memtable that holds the writes made since the last freeze.
     pub active: Memtable,
-    /// What is being checkpointed.
+    /// The memtable that the current checkpoint is flushing, if any.
     pub frozen: Option<Arc<Memtable>>,
 }
 
 impl Memtables {
-    /// A key's newest record.
+    /// Returns the latest record for a key, checking the active memtable before the frozen one.
     pub fn record(&self, space: Space, key: &[u8]) -> Option<&Bytes> {
         let frozen = || self.frozen.as_ref()?.of(space).get(key);
         self.active.of(space).get(key).or_else(frozen)
     }
 
-    /// A fact's newest value.
+    /// Returns the latest value of a node metadata entry.
     pub fn fact(&self, name: &str) -> Option<&Bytes> {
         let frozen = || self.frozen.as_ref()?.facts.get(name);
         self.active.facts.get(name).or_else(frozen)
     }
 
-    /// What a space has in a range of what is wanted, up to `limit` records. The range is not of those
-    /// that end before they start.
+    /// Scans both memtables for up to `limit` records in `range` that match the filter. The range
+    /// must not end before it starts.
     pub fn scan_chunk(
         &self,
         space: Space,
@@ -109,7 +109,8 @@ impl Memtables {
         }
     }
 
-    /// The records from stored key `low` on to `high`, which is above it, in this order: up to `limit`.
+    /// Scans both memtables for up to `limit` records in the given order, from `low` (inclusive) to
+    /// `high` (exclusive). `high` must be greater than `low`.
     pub fn walk(&self, (low, high): (&[u8], &[u8]), order: Order, limit: usize) -> ScanChunk {
         let of = |memtable: &Memtable| {
             let records = memtable.records.range(low, Bound::Excluded(high));

@@ -1,21 +1,30 @@
-//! The bytes of one stored record, and the order records are kept in. Pure.
+//! The byte format of a stored record, and the key order of records. This module performs no I/O.
 //!
-//! key:   token (16 B) · keyspace id (8 B) · client's key: hash order, so a partition is a range.
-//! value: format u8 = 1 or 2 · crc32 u32 · flags u8 · [incarnation u128 · actor u64] · object
-//! placed: format u8 = 3 · crc32 u32 · flags u8 · segment u64 · offset u32 · length u32 ·
-//!         [incarnation u128 · actor u64] · the object's outline
-//! amended: format u8 = 4, otherwise the same
+//! ```text
+//! key:     token (16 B) · keyspace ID (8 B) · client key
+//! record:  format u8 = 1 or 2 · crc32 u32 · flags u8 · [incarnation u128 · actor u64] · object
+//! pointer: format u8 = 3 · crc32 u32 · flags u8 · segment u64 · offset u32 · length u32 ·
+//!          [incarnation u128 · actor u64] · the object's outline
+//! amended: format u8 = 4, otherwise the same as a pointer
+//! ```
 //!
-//! A large record is written once, to the log, and stays there: the database has its place, and all of it
-//! but the values. A change that keeps the siblings, such as a touch, logs only an amended pointer to the same
-//! place. Its actor, clock and metadata override those of the record in the log.
+//! Keys sort by token, so a partition is a contiguous key range.
 //!
-//! A record is of format 2 if its copy is partial, and else of format 1: a kvd that knows format 1
-//! alone takes a partial copy for a damaged one, which is as good.
+//! A large record is written only once, to the log, and stays there. The database stores a pointer
+//! record, which holds its location and everything except the values. A change that keeps the
+//! siblings, such as a touch, logs only an amended pointer to the same location. The pointer's
+//! actor, clock and metadata override those of the record in the log.
 //!
-//! The checksum covers the key and everything after itself: a flipped bit, a torn page and a
-//! record under another's key are all noticed. Flags: 1 if incarnation and actor follow, under which
-//! this node coordinates writes of the key; 2 if the copy is partial; 4 in formats 3 and 4; 8 in format 4.
+//! A partial copy uses format 2, and a complete copy uses format 1. A release that knows only
+//! format 1 treats a partial copy as corrupt, which has the same effect.
+//!
+//! The checksum covers the key and all bytes after the checksum field, so it detects a flipped bit,
+//! a torn page and a record stored under the wrong key. The flags are:
+//!
+//! - 1: the incarnation and actor under which this node coordinates writes to the key are present.
+//! - 2: the copy is partial.
+//! - 4: the record is a pointer (formats 3 and 4).
+//! - 8: the pointer is amended (format 4).
 
 use bytes::{Buf, BufMut, Bytes};
 use kvd_core::id::{Incarnation, KeyspaceId};
@@ -37,46 +46,48 @@ const IS_PARTIAL: u8 = 2;
 const IS_PLACED: u8 = 4;
 const IS_AMENDED: u8 = 8;
 
-/// A record of fewer bytes is in the database as a whole, and so is one that its outline would not make
-/// much shorter there.
+/// The minimum size of a record that stays in the value log. Smaller records are stored in the
+/// database, as are records whose pointer would be more than half their size.
 const PLACED_MIN: usize = 256;
 
-/// A smaller object is rewritten and sent in full when only its metadata changes. That costs little, and
-/// spares later reads the work of applying an amendment.
+/// The minimum object size for an amended pointer. A smaller object is rewritten and sent in full
+/// when only its metadata changes. That costs little, and spares later reads the work of applying
+/// an amendment.
 const AMENDED_MIN: usize = 1024;
 
-/// What stands for a record of which not a byte is left: none that can be read.
+/// The placeholder stored for a record whose bytes have been lost entirely. It always fails
+/// verification.
 pub const NOTHING: &[u8] = &[0];
 
-/// A record that must not be believed. It counts as absent: its coordinator mints a new actor,
-/// and a healthy replica's copy replaces it.
+/// The reason why a stored record is unusable. Such a record is treated as absent: a coordinator
+/// uses a new actor for the key, and a healthy replica's copy replaces the record.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadRecord {
-    /// The stored bytes are not those that were written.
-    #[error("checksum {found:08x}, expected {expected:08x}")]
+    /// The record's checksum does not match its contents.
+    #[error("checksum mismatch: computed {found:08x}, expected {expected:08x}")]
     Checksum {
-        /// Of the bytes as they are.
+        /// The checksum computed from the stored bytes.
         found: u32,
-        /// As it was written.
+        /// The checksum that was written with the record.
         expected: u32,
     },
-    /// Too short to be one, or of a format this kvd does not read.
-    #[error("not a record of format {FORMAT} or {FORMAT_PARTIAL}")]
+    /// The record is truncated or has an unsupported format.
+    #[error("truncated record or unsupported format (expected {FORMAT} or {FORMAT_PARTIAL})")]
     Format,
-    /// It lies in a part of the log that is not there, or is shorter.
-    #[error("the part of the log that it was in is missing")]
+    /// The record points to a log segment that is missing or truncated.
+    #[error("the WAL segment that contained the record is missing or truncated")]
     Missing,
-    /// The checksum holds, and still it is no object: a kvd wrote nonsense.
-    #[error("its object is {0}")]
+    /// The checksum matches but the object cannot be decoded, so kvd wrote invalid data.
+    #[error("failed to decode the stored object: {0}")]
     Object(#[from] kvd_core::version::object::DecodeError),
 }
 
-/// Where a key's record is stored.
+/// Returns the database key under which the record of `key` is stored.
 pub fn stored_key(key: &Key) -> Vec<u8> {
     stored_place(key.token(), key.keyspace(), key.bytes())
 }
 
-/// Where the record of `key`, whose token is `token`, is stored.
+/// Builds a database key from a token, a keyspace ID and a client key.
 pub fn stored_place(token: Token, keyspace: KeyspaceId, key: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(16 + 8 + key.len());
     out.put_slice(&token.to_bytes());
@@ -85,14 +96,15 @@ pub fn stored_place(token: Token, keyspace: KeyspaceId, key: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Token, keyspace and client's key of a stored key; `None` if it is too short to be one.
+/// Splits a stored key into its token, keyspace ID and client key. Returns `None` if it is too
+/// short.
 pub fn parse_key(mut stored: &[u8]) -> Option<(Token, KeyspaceId, &[u8])> {
     let token = Token(stored.try_get_u128().ok()?);
     let keyspace = KeyspaceId(stored.try_get_u64().ok()?);
     Some((token, keyspace, stored))
 }
 
-/// The bytes to store under `stored_key`.
+/// Encodes `object` as the record to store under `stored_key`.
 pub fn encode(stored_key: &[u8], object: &Object) -> Vec<u8> {
     let mut out = Vec::with_capacity(HEAD_BYTES + MINE_BYTES + object.encoded_len());
     let (format, partial) = match object.is_partial() {
@@ -100,7 +112,7 @@ pub fn encode(stored_key: &[u8], object: &Object) -> Vec<u8> {
         true => (FORMAT_PARTIAL, IS_PARTIAL),
     };
     out.put_u8(format);
-    out.put_u32(0); // the checksum, below
+    out.put_u32(0); // placeholder for the checksum
     out.put_u8(partial | if object.mine().is_some() { HAS_MINE } else { 0 });
     put_mine(&mut out, object.mine());
     object.encode_into(&mut out);
@@ -114,7 +126,8 @@ fn put_mine(out: &mut Vec<u8>, mine: Option<Mine>) {
     }
 }
 
-/// Takes what [`put_mine`] wrote, if the flags say that there is something.
+/// Reads the incarnation and actor written by [`put_local_actor`], if the flags indicate that they
+/// are present.
 fn get_mine(flags: u8, bytes: &mut Bytes) -> Result<Option<Mine>, BadRecord> {
     match flags {
         0 => Ok(None),
@@ -126,31 +139,31 @@ fn get_mine(flags: u8, bytes: &mut Bytes) -> Result<Option<Mine>, BadRecord> {
     }
 }
 
-/// Puts the checksum into its place.
+/// Computes the checksum and writes it into the record's header.
 fn seal(stored_key: &[u8], mut record: Vec<u8>) -> Vec<u8> {
     let checksum = checksum(stored_key, &record[5..]);
     record[1..5].copy_from_slice(&checksum.to_be_bytes());
     record
 }
 
-/// The object in `record`, once its checksum is proven.
+/// Verifies the checksum of `record` and decodes its object.
 pub fn decode(stored_key: &[u8], record: Bytes) -> Result<Object, BadRecord> {
     let Opened { mine, is_partial, object } = open(stored_key, record)?;
     Ok(Object::decode(object)?.with_mine(mine).with_partial(is_partial))
 }
 
-/// What is in a record.
+/// The contents of a record whose checksum has been verified.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Opened {
-    /// The actor.
+    /// The incarnation and actor under which this node coordinates writes to the key.
     pub mine: Option<Mine>,
     /// Whether the copy is partial.
     pub is_partial: bool,
-    /// The encoded object. It shares the record's memory, and can be sent as it is.
+    /// The encoded object. It shares the record's buffer and can be sent to peers unchanged.
     pub object: Bytes,
 }
 
-/// What is in `record`, once its checksum is proven.
+/// Verifies the checksum of `record` and parses its header, without decoding the object.
 pub fn open(stored_key: &[u8], mut record: Bytes) -> Result<Opened, BadRecord> {
     if record.len() < HEAD_BYTES {
         return Err(BadRecord::Format);
@@ -172,12 +185,14 @@ pub fn open(stored_key: &[u8], mut record: Bytes) -> Result<Opened, BadRecord> {
     if found != expected {
         return Err(BadRecord::Checksum { found, expected });
     }
-    // The format is not in the checksum, the flag is: neither alone makes a partial copy a whole one.
+    // The checksum covers the flag but not the format byte. Requiring them to agree ensures that a
+    // corrupt format byte cannot turn a partial copy into a complete one.
     let mine = get_mine(record.get_u8() ^ partial, &mut record)?;
     Ok(Opened { mine, is_partial: partial != 0, object: record })
 }
 
-/// The encoded outline of an object whose record has a [`place`], unless the copy is partial.
+/// Returns the encoded outline in a pointer record, or `None` if the copy is partial. `stored` must
+/// have a valid [`value_pointer`].
 pub fn outline(stored: &Bytes) -> Option<Bytes> {
     let flags = stored[HEAD_BYTES - 1];
     let mut rest = stored.slice(HEAD_BYTES + PLACE_BYTES..);
@@ -185,21 +200,21 @@ pub fn outline(stored: &Bytes) -> Option<Bytes> {
     Some(rest).filter(|_| flags & IS_PARTIAL == 0)
 }
 
-/// Where a record lies in the log.
+/// The location of a record in the value log.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Place {
-    /// The segment's number.
+    /// The number of the log segment.
     pub segment: u64,
-    /// Where in it, bytes.
+    /// The byte offset of the record within the segment.
     pub offset: u32,
-    /// Its own length, bytes.
+    /// The length of the record in bytes.
     pub length: u32,
 }
 
-/// What the database has of a record that lies in the log.
+/// The database entry for a record in the value log: its location and everything except its values.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Placed {
-    /// Where it lies.
+    /// The location of the full record.
     pub place: Place,
     mine: Option<Mine>,
     is_partial: bool,
@@ -207,17 +222,20 @@ pub struct Placed {
 }
 
 impl Placed {
-    /// The copy as far as a client's write needs it; see [`Outline::before_write`].
+    /// Returns an object that is sufficient for applying a client's write without reading the
+    /// values, if possible. See [`Outline::before_write`].
     pub fn before_write(&self, intent: &Intent) -> Option<Object> {
         self.outline.before_write(intent).map(|copy| self.as_ours(copy))
     }
 
-    /// The copy as far as a merge needs it; see [`Outline::before_merge`].
+    /// Returns an object that is sufficient for merging `other` without reading the values, if
+    /// possible. See [`Outline::before_merge`].
     pub fn before_merge(&self, other: &Object) -> Option<Object> {
         self.outline.before_merge(other).map(|copy| self.as_ours(copy))
     }
 
-    /// The amended pointer that makes this record equal to `copy`, if their siblings are the same.
+    /// Returns the amended pointer that makes this record equal to `copy`, if their siblings are
+    /// the same.
     pub fn amended_to(&self, stored_key: &[u8], copy: &Object) -> Option<Bytes> {
         let outline = Outline::of(copy);
         if self.is_partial || !is_worth_amending(copy) || !outline.has_siblings_of(&self.outline) {
@@ -226,8 +244,8 @@ impl Placed {
         Some(Self { outline, mine: copy.mine(), ..*self }.encode_amended(stored_key))
     }
 
-    /// This record merged with another replica's outline, without reading a value. `None` if that takes the
-    /// other replica's object.
+    /// Merges this record with another replica's outline, without reading a value. Returns `None`
+    /// if the merge requires the other replica's full object.
     pub fn merged_with(&self, other: &Outline) -> Option<Self> {
         if self.is_partial || other.metadata().is_empty() {
             return None;
@@ -236,7 +254,7 @@ impl Placed {
         Some(Self { outline, mine, ..*self })
     }
 
-    /// The bytes of this pointer as an amendment of the record in the log.
+    /// Encodes this pointer as an amendment of the record in the log.
     pub fn encode_amended(&self, stored_key: &[u8]) -> Bytes {
         self.encode(stored_key, FORMAT_AMENDED)
     }
@@ -245,7 +263,7 @@ impl Placed {
         let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
         let mut out = Vec::with_capacity(PLACED_MIN / 2);
         out.put_u8(format);
-        out.put_u32(0); // the checksum, below
+        out.put_u32(0); // placeholder for the checksum
         out.put_u8(
             IS_PLACED
                 | flag(format == FORMAT_AMENDED, IS_AMENDED)
@@ -265,32 +283,32 @@ impl Placed {
     }
 }
 
-/// What a record counts for: in the Merkle tree, and as a tombstone.
+/// The properties of a record that the Merkle tree, the tombstone index and the expiry index need.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Derived {
-    /// What it adds to its leaf.
+    /// The digest that the record contributes to its Merkle leaf.
     pub digest: Digest,
-    /// It holds no value, and all there was is known.
+    /// Whether the record has no value and is not a partial copy.
     pub is_tombstone: bool,
-    /// At least one sibling is a tombstone.
+    /// Whether at least one sibling is a tombstone.
     pub has_tombstone: bool,
-    /// When its last value ends, if each has an end.
+    /// The expiry time of the last value to expire, if every value has an expiry.
     pub ends_ms: Option<u64>,
-    /// See [`Outline::horizon_ms`]; `u64::MAX` for a partial or damaged copy.
+    /// The record's [`Outline::horizon_ms`], or `u64::MAX` for a partial or corrupt copy.
     pub horizon_ms: u64,
-    /// It cannot be read: it counts for a copy that holds nothing.
+    /// Whether the record is corrupt. A corrupt record is summarized as an empty partial copy.
     pub is_damaged: bool,
 }
 
 impl Derived {
-    /// Whether nothing in it is live any more.
+    /// Returns whether the record is a tombstone or all of its values have expired.
     pub fn is_over(&self, now_ms: u64) -> bool {
         self.is_tombstone || self.ends_ms.is_some_and(|ends_ms| ends_ms <= now_ms)
     }
 }
 
-/// What the database is given of a record that was written to this place in a segment: the record itself
-/// if it is small, and else where it is.
+/// Returns the database entry for a record that was written to the log at the given segment and
+/// offset. The entry is the record itself if it is small, and otherwise a pointer record.
 pub fn stored(stored_key: &[u8], record: &Bytes, (segment, offset): (u64, u64)) -> Bytes {
     let is_small = record.len() < PLACED_MIN;
     let (Ok(offset), false) = (u32::try_from(offset), is_small) else { return record.clone() };
@@ -301,10 +319,12 @@ pub fn stored(stored_key: &[u8], record: &Bytes, (segment, offset): (u64, u64)) 
     if 2 * pointer.len() <= record.len() { pointer } else { record.clone() }
 }
 
-/// Whether a change of this object that keeps its siblings should be stored and sent as an outline.
+/// Returns whether a change to this object that keeps its siblings should be stored and sent as an
+/// outline.
 ///
-/// Metadata exists only at protocol level 4, so an older release never meets an amended pointer. An outline
-/// lacks the request history of a register, and the store must see the adds of a counter to recognize retries.
+/// Metadata exists only at protocol level 4, so an older release never sees an amended pointer.
+/// Registers are excluded because an outline lacks the request history. Counters are excluded
+/// because the store must see their increments to recognize retries.
 pub fn is_worth_amending(object: &Object) -> bool {
     let metadata = object.metadata();
     !metadata.is_empty()
@@ -314,7 +334,8 @@ pub fn is_worth_amending(object: &Object) -> bool {
         && object.encoded_len() >= AMENDED_MIN
 }
 
-/// The encoded outline to offer to a replica that probably has the siblings of `object`.
+/// Returns the encoded outline to offer to a replica that probably has the siblings of `object`, if
+/// an amendment is worthwhile.
 pub fn outline_to_send(object: &Object) -> Option<Bytes> {
     is_worth_amending(object).then(|| {
         let mut out = Vec::new();
@@ -323,13 +344,14 @@ pub fn outline_to_send(object: &Object) -> Option<Bytes> {
     })
 }
 
-/// Whether a pointer that has a [`place`] overrides parts of the record there.
+/// Returns whether a valid pointer record is amended, so that it overrides parts of the record in
+/// the log.
 pub fn is_amended(pointer: &[u8]) -> bool {
     pointer.first() == Some(&FORMAT_AMENDED)
 }
 
-/// The current record, given its pointer and the bytes that were `found` at the pointer's [`place`]. If
-/// those are missing or corrupt, [`open`] rejects the result.
+/// Returns the current record, given its pointer and the bytes that were `found` at the pointer's
+/// location. If those bytes are missing or corrupt, [`verify`] rejects the result.
 pub fn resolve(stored_key: &[u8], pointer: Bytes, found: Option<Bytes>) -> Bytes {
     let Some(found) = found else { return pointer };
     if !is_amended(&pointer) {
@@ -341,11 +363,12 @@ pub fn resolve(stored_key: &[u8], pointer: Bytes, found: Option<Bytes>) -> Bytes
     current.map_or(pointer, |current| encode(stored_key, &current).into())
 }
 
-/// Where a record is, if the database has its place; `None` also if that is damaged.
+/// Returns the log location in a pointer record. Returns `None` if `stored` is not a pointer record
+/// or is corrupt.
 pub fn place(stored_key: &[u8], stored: &[u8]) -> Option<Place> {
     let (mut head, rest) = stored.split_at_checked(HEAD_BYTES)?;
     let (format, expected, flags) = (head.get_u8(), head.get_u32(), head.get_u8());
-    // The format is not in the checksum, the flag is.
+    // The checksum covers the flags but not the format byte, so check that they agree.
     let format_flags = match format {
         FORMAT_PLACED => IS_PLACED,
         FORMAT_AMENDED => IS_PLACED | IS_AMENDED,
@@ -361,7 +384,7 @@ pub fn place(stored_key: &[u8], stored: &[u8]) -> Option<Place> {
     Some(Place { segment, offset: rest.try_get_u32().ok()?, length: rest.try_get_u32().ok()? })
 }
 
-/// All that the database has of a record that lies in the log.
+/// Decodes a pointer record. Returns `None` if `stored` is not a pointer record or is corrupt.
 pub fn placed(stored_key: &[u8], stored: &Bytes) -> Option<Placed> {
     let place = place(stored_key, stored)?;
     let flags = stored[HEAD_BYTES - 1];
@@ -371,7 +394,7 @@ pub fn placed(stored_key: &[u8], stored: &Bytes) -> Option<Placed> {
     Some(Placed { place, mine, is_partial: flags & IS_PARTIAL != 0, outline })
 }
 
-/// The one write in a record, if its keyspace is one where the newest wins.
+/// Returns the rank and dot of the single write in a record of a last-write-wins keyspace.
 pub fn newest(stored_key: &[u8], stored: &Bytes) -> Option<(Rank, Dot)> {
     match placed(stored_key, stored) {
         Some(placed) => placed.outline.newest(),
@@ -379,12 +402,12 @@ pub fn newest(stored_key: &[u8], stored: &Bytes) -> Option<(Rank, Dot)> {
     }
 }
 
-/// How long a record is that the database has so.
+/// Returns the length of the full record, given its database entry, which may be a pointer record.
 pub fn length(stored_key: &[u8], stored: &[u8]) -> usize {
     place(stored_key, stored).map_or(stored.len(), |place| place.length as usize)
 }
 
-/// What a record counts for, as it is or as the database has it.
+/// Computes the summary of a record. A full record and its pointer record have the same summary.
 pub fn derive(stored_key: &[u8], stored: &Bytes) -> Derived {
     if let Some(Placed { outline, is_partial, .. }) = placed(stored_key, stored) {
         return derive_from(stored_key, &outline, is_partial);
@@ -406,8 +429,9 @@ fn derive_from(stored_key: &[u8], outline: &Outline, is_partial: bool) -> Derive
     }
 }
 
-/// What a coordinator takes of a client's key and value, before it compresses the value, and every
-/// later coordinator and client can check: CRC-32 (IEEE) of key, then value.
+/// Returns the end-to-end checksum of a value: the CRC-32 (IEEE) of the client's key followed by
+/// the uncompressed value. The coordinator of the write computes it, and later coordinators and
+/// clients can verify it.
 pub fn value_checksum(key: &[u8], value: Option<&[u8]>) -> u32 {
     checksum(key, value.unwrap_or_default())
 }

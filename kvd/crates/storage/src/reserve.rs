@@ -1,53 +1,58 @@
-//! The reserve: room on the disk that is this node's already, kept in a file of nothing. Whoever
-//! else fills the disk, a checkpoint, the log of deletes and repairs and a clean stop still find
-//! room. It is given up just before something is written that would not fit, never upon an error:
-//! a database that has failed once stops the store. From then on the node takes no client puts,
-//! until there is room to make the reserve again.
+//! The disk reserve: an empty preallocated file that holds space for this node.
 //!
-//! No file system tells of a quota: it is found out by trying. That takes for a moment what others may
-//! want, so it is tried only while nothing else is written here: neither the database nor the log.
+//! If another process fills the disk, the reserve still leaves space for a checkpoint, for logging
+//! deletes and repairs, and for a clean shutdown. It is released just before a write that would not
+//! fit. It is never released in response to an error, because a single failed database write stops
+//! the store. After the release, the node rejects client puts until the reserve can be recreated.
+//!
+//! File systems do not report quotas as free space, so a quota is detected by a trial allocation.
+//! That briefly uses space that other writes may need, so it runs only while neither the database
+//! nor the log is being written.
 
 use super::disk::{Disk, Room, is_full};
 use super::locks::lock;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, TryLockError};
 
-/// Its file.
+/// The name of the reserve file.
 pub const NAME: &str = "reserve";
 
-/// For segments of the log and what is small, bytes.
+/// The part of the reserve intended for log segments and small writes.
 const LOG_BYTES: u64 = 64 * 1024 * 1024;
 
-/// Of a disk, at most one part in so many, unless that is less than the margin.
+/// The reserve is at most the disk capacity divided by this value, unless that is less than
+/// [`MARGIN_BYTES`].
 const DISK_PARTS: u64 = 50;
 
-/// What is left free beside what a write is known to need, bytes: two segments of the log.
+/// The space that must remain free in addition to what a write is known to need. It equals two log
+/// segments.
 const MARGIN_BYTES: u64 = 32 * 1024 * 1024;
 
-/// How much a checkpoint may grow the database for each byte it brings in: small records are
-/// written with the pages they are in.
+/// The maximum growth of the database per byte flushed by a checkpoint. It exceeds 1 because small
+/// records cause whole pages to be written.
 const GROWTH: u64 = 4;
 
-/// What a start writes before it knows what is in the log, bytes.
+/// The disk space that startup needs before it has read the log.
 pub const START_BYTES: u64 = 1024 * 1024;
 
-/// What a clean stop writes last: a mark into each file of the database, bytes.
+/// The disk space that a clean shutdown needs to write the stop mark to each shard.
 pub const STOP_BYTES: u64 = 1024 * 1024;
 
-/// Room kept back. Its locks are taken in the order they stand here.
+/// Disk space reserved for use when the disk is full. Its locks must be acquired in field order.
 #[derive(Debug)]
 pub struct Reserve {
     disk: Arc<dyn Disk>,
     size: u64,
-    /// Held while the database is written, which may take long.
+    /// Held during database writes, which can be slow.
     database: Mutex<()>,
-    /// Held while the log is written, which never takes long.
+    /// Held during log writes, which are always short.
     log: Mutex<()>,
     whole: Mutex<bool>,
 }
 
 impl Reserve {
-    /// Finds what is there of it. It is made by [`Reserve::restore`].
+    /// Adopts an existing reserve file, and truncates it if it is incomplete. [`Reserve::restore`]
+    /// allocates the file.
     pub fn open(disk: Arc<dyn Disk>, write_buffer_bytes: usize) -> io::Result<Self> {
         let size = size(disk.room(), write_buffer_bytes as u64);
         let there = disk.list()?.iter().any(|name| name == NAME);
@@ -59,17 +64,19 @@ impl Reserve {
         Ok(Self { disk, size, database, log, whole: Mutex::new(whole) })
     }
 
-    /// Its size when whole, bytes; 0 where the room on the disk is not known.
+    /// Returns the full size of the reserve in bytes, or 0 if the disk capacity is unknown.
     pub fn size(&self) -> u64 {
         self.size
     }
 
-    /// Whether it is there, or nothing is known of the room.
+    /// Returns whether the reserve is fully allocated. Also returns true if the disk capacity is
+    /// unknown, because no reserve is used then.
     pub fn is_whole(&self) -> bool {
         self.size == 0 || *lock(&self.whole)
     }
 
-    /// Makes it if it is not there and fits, once nothing else is written. Whether it is whole.
+    /// Allocates the reserve if it is missing and fits, after waiting for writes in progress.
+    /// Returns whether the reserve is allocated.
     pub fn restore(&self) -> io::Result<bool> {
         if self.size == 0 || *lock(&self.whole) {
             return Ok(true);
@@ -85,7 +92,7 @@ impl Reserve {
         }
         match file.allocate(self.size).and_then(|()| file.sync()) {
             Ok(()) => *whole = true,
-            // Somebody else was faster.
+            // Another process used the space first.
             Err(error) if is_full(&error) => file.set_len(0)?,
             Err(error) => return Err(error),
         }
@@ -93,14 +100,14 @@ impl Reserve {
         Ok(*whole)
     }
 
-    /// Makes sure, as far as it can, that `bytes` more fit on the disk: gives itself up if not. It
-    /// waits for whoever writes.
+    /// Releases the reserve if `bytes` more bytes would not otherwise fit on the disk. May wait for
+    /// writes in progress.
     pub fn ensure_room(&self, bytes: u64) -> io::Result<()> {
         self.ensure_room_beside(bytes, || Some(lock(&self.database)))
     }
 
-    /// The same for the log, which does not wait for the database: while that is written, a quota is
-    /// not looked for.
+    /// Works like [`Reserve::ensure_space`], but never waits for a database write. The quota check
+    /// is skipped while one is in progress.
     pub fn ensure_room_for_log(&self, bytes: u64) -> io::Result<()> {
         self.ensure_room_beside(bytes, || match self.database.try_lock() {
             Ok(alone) => Some(alone),
@@ -119,7 +126,7 @@ impl Reserve {
             return Ok(());
         }
         if is_short(self.disk.room(), self.size, bytes) {
-            return self.give_up(whole, "no room");
+            return self.give_up(whole, "insufficient free space");
         }
         drop(whole);
         if bytes == 0 {
@@ -131,35 +138,36 @@ impl Reserve {
         if !*whole || self.disk.open(NAME)?.can_grow(margin(self.size, bytes))? {
             return Ok(());
         }
-        self.give_up(whole, "a quota")
+        self.give_up(whole, "disk quota exceeded")
     }
 
     fn give_up(&self, mut whole: MutexGuard<'_, bool>, why: &str) -> io::Result<()> {
         *whole = false;
         let file = self.disk.open(NAME)?;
         file.set_len(0)?;
-        file.sync()?; // a file system may hold on to what was freed until then
-        tracing::error!(bytes = self.size, why, "the disk is full: the reserve is given up");
+        file.sync()?; // a file system may not free the blocks until the sync
+        tracing::error!(bytes = self.size, why, "disk full; released the reserved space");
         Ok(())
     }
 
-    /// Held by who writes the database.
+    /// Returns the guard that must be held while writing the database.
     pub fn writing_database(&self) -> MutexGuard<'_, ()> {
         lock(&self.database)
     }
 
-    /// Held by who writes the log.
+    /// Returns the guard that must be held while writing the log.
     pub fn writing_log(&self) -> MutexGuard<'_, ()> {
         lock(&self.log)
     }
 }
 
-/// What bringing a memtable of so many bytes into the database may take, bytes.
+/// Returns the disk space that flushing a memtable of the given size may need, in bytes.
 pub fn checkpoint_bytes(memtable_bytes: usize) -> u64 {
     GROWTH * memtable_bytes as u64
 }
 
-/// A memtable at its largest, and some of the log; little of a small disk. 0 where nothing is known.
+/// Returns the size of the reserve: the maximum memtable size plus some log, limited to a small
+/// fraction of the disk. Returns 0 if the disk capacity is unknown.
 fn size(room: Room, write_buffer_bytes: u64) -> u64 {
     match room.total_bytes {
         0 => 0,
@@ -167,19 +175,20 @@ fn size(room: Room, write_buffer_bytes: u64) -> u64 {
     }
 }
 
-/// Whether a reserve of `size` has to go, so that `bytes` can be written. Where nothing is known of
-/// the room, it stays.
+/// Returns whether a reserve of `size` bytes must be released before `bytes` more are written.
+/// Returns false if the disk capacity is unknown.
 fn is_short(room: Room, size: u64, bytes: u64) -> bool {
     room.total_bytes > 0 && room.free_bytes < margin(size, bytes)
 }
 
-/// What has to be free where `bytes` are to be written. Beyond its size a reserve could not help.
+/// Returns the free space required for a write of `bytes`. The result is capped at the reserve's
+/// size, because releasing the reserve cannot provide more.
 fn margin(size: u64, bytes: u64) -> u64 {
     (MARGIN_BYTES + bytes).min(size)
 }
 
-/// Whether a reserve of `size` can be made again: with as much left as would make it go, or it
-/// would come and go.
+/// Returns whether a reserve of `size` bytes can be recreated. Enough space must remain that it is
+/// not released again immediately.
 fn fits(room: Room, size: u64) -> bool {
     room.free_bytes >= 2 * size
 }
@@ -207,9 +216,9 @@ mod tests {
         let size = 128 * MIB;
         assert!(!is_short(room(1 << 20, 33), size, MIB));
         assert!(is_short(room(1 << 20, 32), size, MIB));
-        assert!(!is_short(room(1 << 20, 128), size, 1000 * MIB), "it could not help");
+        assert!(!is_short(room(1 << 20, 128), size, 1000 * MIB), "releasing the reserve would not help");
         assert!(is_short(room(1 << 20, 127), size, 1000 * MIB));
-        assert!(!is_short(Room::default(), size, MIB), "unknown");
+        assert!(!is_short(Room::default(), size, MIB), "the capacity is unknown");
     }
 
     #[test]
@@ -219,7 +228,7 @@ mod tests {
                 let before = Room { total_bytes: u64::MAX, free_bytes: free, ..Room::default() };
                 let after = Room { free_bytes: free + size, ..before };
                 let goes = is_short(before, size, u64::MAX / 2);
-                assert!(!goes || !fits(after, size), "{size} comes and goes at {free}");
+                assert!(!goes || !fits(after, size), "a reserve of {size} bytes oscillates with {free} bytes free");
                 let made = Room { free_bytes: free.saturating_sub(size), ..before };
                 assert!(!fits(before, size) || !is_short(made, size, u64::MAX / 2));
             }

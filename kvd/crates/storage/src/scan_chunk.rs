@@ -22,7 +22,7 @@ pub enum ScanFilter<'a> {
 }
 
 impl ScanFilter<'_> {
-    /// Whether the record under this stored key matches.
+    /// Returns whether the record under this stored key matches the filter.
     pub fn takes(self, stored_key: &[u8]) -> bool {
         match self {
             Self::All => true,
@@ -35,14 +35,14 @@ impl ScanFilter<'_> {
 /// The matching records in the first part of a range.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct ScanChunk {
-    /// Stored keys and records, in the order of the range. An empty record says that the key is gone.
+    /// The stored keys and records, in scan order. An empty record marks a removed key.
     pub records: Vec<(Bytes, Bytes)>,
-    /// The last key looked at; `None`: the range was looked through.
+    /// The last key examined, or `None` if the scan reached the end of the range.
     pub through: Option<Bytes>,
 }
 
 impl ScanChunk {
-    /// What `records`, which are in order, have of what is wanted, up to `limit` of them.
+    /// Collects up to `limit` records that match the filter from an ordered iterator.
     pub fn of<'a>(
         records: impl Iterator<Item = (&'a Bytes, &'a Bytes)>,
         wanted: ScanFilter<'_>,
@@ -61,7 +61,8 @@ impl ScanChunk {
         found
     }
 
-    /// Ends it once its records come to so many bytes, each as long as `length` says.
+    /// Truncates the chunk after the record with which its total size reaches `bytes_max`. `length`
+    /// returns the size of each record.
     pub fn cut(&mut self, bytes_max: usize, length: impl Fn(&[u8], &[u8]) -> usize) {
         let mut bytes = 0;
         let full = self.records.iter().position(|(key, value)| {
@@ -74,9 +75,11 @@ impl ScanChunk {
         }
     }
 
-    /// This one over an older one of the same range, both in this order.
+    /// Merges this chunk with an older chunk of the same range, preferring this chunk's records.
+    /// Both chunks must be in the given order.
     pub fn over(self, older: Self, order: Order) -> Self {
-        // Beyond the end of the shorter one, the other may hide what it does not hold.
+        // Stop where the shorter chunk ends, because its source may have unseen records after that
+        // key.
         let ends = self.through.into_iter().chain(older.through);
         let through = ends.reduce(|one, other| order.nearer(one, other));
         let mut merged: BTreeMap<Bytes, Bytes> = older.records.into_iter().collect();
@@ -90,7 +93,7 @@ impl ScanChunk {
         Self { records, through }
     }
 
-    /// Where the next one starts, if there may be more.
+    /// Returns the key at which the next chunk starts, or `None` if the scan is complete.
     pub fn next(&self) -> Option<Vec<u8>> {
         self.through.as_ref().map(|last| [&last[..], &[0]].concat())
     }
@@ -113,12 +116,12 @@ mod tests {
     fn the_newer_one_hides_the_older_and_neither_says_more_than_it_knows() {
         let up = Order::Ascending;
         let over = of("a2 c", 9).over(of("a1 b1 c1 d1", 9), up);
-        assert_eq!(over, of("a2 b1 c d1", 9), "c is gone");
+        assert_eq!(over, of("a2 b1 c d1", 9), "c was removed");
         assert_eq!(over.next(), None);
-        // Of what comes after b the older one has not said anything.
+        // The older chunk does not cover the keys after b.
         let over = of("a2 d2", 9).over(of("a1 b1 c1 d1", 2), up);
         assert_eq!((over.records, over.through), (of("a2 b1", 9).records, Some("b".into())));
-        // Walked down, neither has said anything of what comes before c.
+        // In descending order, the older chunk does not cover the keys before c.
         let down = |names: &str, through: &str| {
             let mut records = of(names, 9).records;
             records.reverse();

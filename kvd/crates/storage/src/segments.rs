@@ -1,5 +1,7 @@
-//! Segments of the log as readers have them. A segment stays as long as records lie in it, and is given
-//! up only when nothing durable points to it and nobody who may have its place still reads.
+//! Read access to the log segments that hold large records.
+//!
+//! A segment is kept while it contains live records. It is recycled only after no durable pointer
+//! refers to it and all readers that may hold a pointer into it have finished.
 
 use super::disk::{Disk, DiskFile};
 use super::locks::{lock, read, write};
@@ -11,33 +13,35 @@ use std::io;
 use std::sync::{Arc, Mutex, RwLock};
 use std::time::Duration;
 
-/// Files that are kept open, at most. One more closes the one that was not used for longest.
+/// The maximum number of open segment files. Opening another one closes the least recently used.
 const OPEN_MAX: usize = 256;
 
-/// Reads of one scan that wait for the disk together, at most: a get may have to queue behind them.
+/// The maximum number of concurrent disk reads per scan. It is limited because a get may have to
+/// queue behind them.
 const READS_AT_ONCE: usize = 64;
 
-/// What was not written of a segment is given back if it is more than one part in so many.
+/// A segment's unused tail is truncated if it exceeds the segment's length divided by this value.
 const TAIL_PART: u64 = 8;
 
-/// How often it is looked whether somebody still reads what was given up.
+/// The interval between checks for remaining readers of segments that are being removed.
 const RETIRE_LOOK: Duration = Duration::from_millis(1);
 
-/// The segments there are.
+/// The set of existing log segments, with a cache of open files.
 #[derive(Debug)]
 pub struct Segments {
     disk: Arc<dyn Disk>,
     files: Mutex<Files>,
-    /// Replaced whenever segments are given up: who holds an older one may have places in them.
+    /// The reference count of the current readers. It is replaced whenever segments are removed,
+    /// because holders of the old value may have pointers into them.
     readers: RwLock<Arc<()>>,
 }
 
-/// How long a segment is.
+/// The file length and the used length of a segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Extent {
-    /// As a file.
+    /// The length of the segment file.
     length: u64,
-    /// As far as something was written, if that is known, and else the same.
+    /// The number of bytes written, or the file length if that number is unknown.
     written: u64,
 }
 
@@ -55,7 +59,7 @@ struct OpenFile {
 }
 
 impl Files {
-    /// One that is open, as being used now.
+    /// Returns the open file of a segment, if any, and marks it as most recently used.
     fn find(&mut self, number: u64) -> Option<Arc<dyn DiskFile>> {
         let open = self.open.get_mut(&number)?;
         self.uses += 1;
@@ -64,23 +68,24 @@ impl Files {
     }
 }
 
-/// As long as it is held, no segment is given up of which a place was learned meanwhile.
-pub struct Reading(#[allow(dead_code, reason = "it is counted")] Arc<()>);
+/// A guard that prevents the removal of any segment for which its holder obtains a pointer.
+pub struct Reading(#[allow(dead_code, reason = "only the reference count is used")] Arc<()>);
 
 impl Segments {
-    /// None yet.
+    /// Creates an empty set of segments.
     pub fn new(disk: Arc<dyn Disk>) -> Self {
         Self { disk, files: Mutex::default(), readers: RwLock::default() }
     }
 
-    /// One more is there. Its file has its name by now.
+    /// Registers a segment. Its file must already have its final name.
     pub fn add(&self, number: u64) -> io::Result<()> {
         let length = self.disk.len(&segment_name(number))?;
         lock(&self.files).there.insert(number, Extent { length, written: length });
         Ok(())
     }
 
-    /// One is written up to here.
+    /// Records that a segment has been written up to the offset `written`, and registers it if it
+    /// is new.
     pub fn wrote(&self, number: u64, written: u64) -> io::Result<()> {
         if let Some(extent) = lock(&self.files).there.get_mut(&number) {
             extent.written = written;
@@ -91,8 +96,8 @@ impl Segments {
         Ok(())
     }
 
-    /// Gives back what was never written of a segment that ended, if it is much. It must be in the database: a
-    /// shorter one would be taken for damaged when it is read back.
+    /// Truncates the unused tail of a closed segment if the tail is large. The segment must have
+    /// been flushed, because replay would treat a short segment as corrupt.
     pub fn cut(&self, number: u64) -> io::Result<()> {
         let extent = lock(&self.files).there.get(&number).copied();
         let is_much = |it: &Extent| (it.length - it.written) * TAIL_PART > it.length;
@@ -102,27 +107,28 @@ impl Segments {
         Ok(())
     }
 
-    /// Whether the file of one that was not added yet has nothing in it.
+    /// Returns whether the file of a segment is empty. The segment does not have to be registered.
     pub fn is_empty(&self, number: u64) -> io::Result<bool> {
         Ok(self.disk.len(&segment_name(number))? == 0)
     }
 
-    /// Whether it is there.
+    /// Returns whether a segment is registered.
     pub fn has(&self, number: u64) -> bool {
         lock(&self.files).there.contains_key(&number)
     }
 
-    /// What all take of the disk, bytes.
+    /// Returns the total length of all segment files, in bytes.
     pub fn bytes(&self) -> u64 {
         lock(&self.files).there.values().map(|extent| extent.length).sum()
     }
 
-    /// To be held from before a place is looked up until what lies there was read.
+    /// Returns a guard that must be held from before a pointer is looked up until its record has
+    /// been read.
     pub fn reading(&self) -> Reading {
         Reading(Arc::clone(&read(&self.readers)))
     }
 
-    /// The bytes in a place; `None`: there is no such place any more.
+    /// Reads the bytes at a location. Returns `None` if the segment is missing or too short.
     pub fn read(&self, place: Place) -> io::Result<Option<Bytes>> {
         let Some(file) = self.file(place.segment)? else { return Ok(None) };
         let mut bytes = vec![0; place.length as usize];
@@ -133,8 +139,8 @@ impl Segments {
         }
     }
 
-    /// The same of many places. The disk is asked for several at once: records that are neighbours by their keys are far
-    /// apart in the log, and one by one each would take a round trip.
+    /// Reads the bytes at several locations, prefetching them concurrently. Records with adjacent
+    /// keys are far apart in the log, so sequential reads would each cost a disk round trip.
     pub fn read_all(&self, places: &[Place]) -> io::Result<Vec<Option<Bytes>>> {
         let mut found = Vec::with_capacity(places.len());
         for places in places.chunks(READS_AT_ONCE) {
@@ -152,7 +158,8 @@ impl Segments {
         Ok(file.read_or_prefetch(place.offset.into(), &mut bytes).then(|| bytes.into()))
     }
 
-    /// Whoever calls holds a [`Reading`]: what is there stays.
+    /// Returns the open file of a segment, or `None` if the segment does not exist. The caller must
+    /// hold a [`ReadGuard`], which keeps the segment from being removed.
     fn file(&self, number: u64) -> io::Result<Option<Arc<dyn DiskFile>>> {
         {
             let mut files = lock(&self.files);
@@ -163,7 +170,7 @@ impl Segments {
                 return Ok(None);
             }
         }
-        // Not under the lock, which every read and every group written takes.
+        // Open the file outside the lock, which every read and every commit needs.
         let file: Arc<dyn DiskFile> = self.disk.open(&segment_name(number))?.into();
         let mut files = lock(&self.files);
         if files.open.len() >= OPEN_MAX {
@@ -176,14 +183,14 @@ impl Segments {
         Ok(Some(file))
     }
 
-    /// How many bytes were written to each of those up to a number.
+    /// Returns the number of bytes written to each segment up to and including number `through`.
     pub fn written(&self, through: u64) -> BTreeMap<u64, u64> {
         let files = lock(&self.files);
         files.there.range(..=through).map(|(number, extent)| (*number, extent.written)).collect()
     }
 
-    /// Nothing durable points to these any more: waits for who may still read in them. Then they are the
-    /// caller's.
+    /// Unregisters segments to which no durable pointer refers, after waiting for all readers that
+    /// may still use them. The caller may then recycle their files.
     pub fn give_up(&self, numbers: &[u64]) {
         if numbers.is_empty() {
             return;

@@ -1,11 +1,13 @@
-//! The database: one redb file for each range of tokens. Nothing outside this file and `disk`
-//! knows redb.
+//! The database: one redb file, called a shard, for each range of tokens. Only this module and
+//! `disk` use redb directly.
 //!
-//! It is written only by checkpoints, whole memtables at a time and in key order, with redb's own
-//! durable commit and quick repair: a database that was killed opens at once. Several files, since
-//! redb has one writer a file, and so that a file can be compacted by writing it anew (`copy`) with
-//! little room. A memtable goes into the tables at once if it is much beside what is there, and else beside
-//! them, as a run (`runs`), until there is more of it.
+//! Checkpoints write whole memtables to the database in key order. They use redb's durable commit
+//! and quick repair, so the database opens immediately after a crash. There are several files
+//! because redb allows one writer per file, and because rewriting one file during compaction
+//! (`copy`) then needs little extra disk space.
+//!
+//! A memtable is flushed directly into a table only if it is large relative to that table.
+//! Otherwise it is stored as a sorted run (`runs`), and merged once enough runs have accumulated.
 
 mod bulk;
 mod copy;
@@ -42,11 +44,12 @@ use std::ops::Bound;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, OnceLock, RwLock};
 
-/// Files. A power of two: a key's top bits choose its file.
+/// The number of shard files. It must be a power of two, because the top bits of a token select the
+/// shard.
 pub const SHARDS: usize = 4;
 const SHARD_SHIFT: u32 = u8::BITS - SHARDS.ilog2();
 
-/// Bytes of the uid before the stored key of a hint.
+/// The length of the target node's UID, which precedes the stored key in a hint key.
 pub const UID_BYTES: usize = 16;
 
 const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
@@ -58,11 +61,11 @@ const META_LIFE: &str = "life";
 const META_APPLIED: &str = "log_applied";
 const META_KEYS: &str = "keys";
 
-/// An error of the database, in words.
+/// An error returned by the database.
 pub type DatabaseError = redb::Error;
 
-/// The error of the operating system that an error of the database is, if it is one: a full disk
-/// says nothing about the file.
+/// Returns the operating system error behind a database error, if there is one. Such an error, for
+/// example a full disk, does not imply that the file is corrupt.
 pub fn refusal(error: &DatabaseError) -> Option<&io::Error> {
     match error {
         DatabaseError::Io(error) if error.raw_os_error().is_some() => Some(error),
@@ -70,55 +73,56 @@ pub fn refusal(error: &DatabaseError) -> Option<&io::Error> {
     }
 }
 
-/// All files, open.
+/// The database, which consists of all open shard files.
 pub struct Shards {
-    /// Each replaced whole by a compaction. The lock is held to take a handle, never while reading.
+    /// The shards, each of which compaction replaces as a whole. A lock is held only to clone a
+    /// handle, never during a read.
     databases: Vec<RwLock<Arc<Shard>>>,
-    /// Memory a file may use for pages, bytes.
+    /// The page cache size of each shard, in bytes.
     cache_bytes: usize,
     first_error: Arc<OnceLock<String>>,
 }
 
 type OpenTable = ReadOnlyTable<&'static [u8], &'static [u8]>;
 
-/// Where a checkpoint has brought the records of a memtable.
+/// The destination of a memtable's records in one shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Brought {
-    /// Into the table, or there were none.
+    /// The records were written to the table, or there were no records.
     IntoTable,
-    /// Into a run over it.
+    /// The records were written as a new sorted run.
     AsRun,
 }
 
-/// What the files say of themselves.
+/// The identity and recovery metadata stored in the shard files.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Signs {
-    /// The node each names; `None` for one that is new.
+    /// The node UID in each shard, or `None` for a new shard.
     pub uids: Vec<Option<[u8; 16]>>,
-    /// What the last clean stop left, if all files hold the same.
+    /// The stop mark of the last clean shutdown, if all shards contain the same one.
     pub stop_mark: Option<u128>,
-    /// Up to which segment of the log each has everything.
+    /// The last log segment that each shard has fully applied.
     pub applied: Vec<u64>,
-    /// Which start last wrote its number into each.
+    /// The boot ID in each shard.
     pub lives: Vec<Option<u128>>,
 }
 
-/// Why a file cannot be opened.
+/// An error that prevents a shard file from being opened.
 #[derive(Debug)]
 pub enum ShardError {
-    /// It is gone, or empty, though the node is not new.
+    /// The file is missing or empty although the node is not new.
     Missing(String),
-    /// redb cannot use it.
+    /// redb cannot open the file.
     Unusable(String, String),
-    /// The operating system refuses a call on it.
+    /// The operating system returned an I/O error.
     Refused(String),
-    /// It is another range's file.
+    /// The file belongs to a different token range.
     Misplaced(String),
 }
 
 impl Shards {
-    /// Opens every file; makes them if the node `is_new`. After a clean stop the system's cache `is
-    /// trusted` to be as the disk.
+    /// Opens all shard files, and creates them if the node `is_new`. `is_trusted` means that the
+    /// last shutdown was clean, so the page cache is known to match the disk.
     pub fn open(
         disk: &dyn Disk,
         (is_new, is_trusted): (bool, bool),
@@ -141,8 +145,8 @@ impl Shards {
         Ok(Self { databases, cache_bytes, first_error })
     }
 
-    /// A file as it is now, whatever replaces it meanwhile. It is to be held as long as anything is read in it:
-    /// else it may be closed.
+    /// Returns a handle to the current file of a shard, which stays valid if compaction replaces
+    /// the file. Hold the handle for the whole read, or the file may be closed.
     fn shard(&self, index: usize) -> Arc<Shard> {
         Arc::clone(&read(&self.databases[index]))
     }
@@ -151,12 +155,12 @@ impl Shards {
         (0..SHARDS).map(|index| self.shard(index))
     }
 
-    /// The first error of a disk, in its own words.
+    /// Returns the message of the first I/O error on any shard file.
     pub fn first_error(&self) -> Option<&str> {
         self.first_error.get().map(String::as_str)
     }
 
-    /// What the files say of themselves.
+    /// Reads the identity and recovery metadata of all shards.
     pub fn signs(&self) -> Result<Signs, DatabaseError> {
         guarded(|| {
             let (mut uids, mut marks, mut applied) = (Vec::new(), Vec::new(), Vec::new());
@@ -173,8 +177,7 @@ impl Shards {
         })
     }
 
-    /// Writes into every file whose it is and which life begins, and takes away the last stop's
-    /// mark.
+    /// Writes the node UID and the new boot ID to every shard, and removes the previous stop mark.
     pub fn begin_life(&self, uid: [u8; 16], life: u128) -> Result<(), DatabaseError> {
         self.sign(|meta| {
             meta.insert(META_UID, &uid[..])?;
@@ -184,7 +187,7 @@ impl Shards {
         })
     }
 
-    /// Leaves the mark of a clean stop in every file.
+    /// Writes the stop mark of a clean shutdown to every shard.
     pub fn end_life(&self, stop_mark: u128) -> Result<(), DatabaseError> {
         self.sign(|meta| {
             meta.insert(META_STOP_MARK, &stop_mark.to_be_bytes()[..])?;
@@ -207,7 +210,7 @@ impl Shards {
         })
     }
 
-    /// The record under a key of a space.
+    /// Returns the record or pointer record stored under a key in a namespace.
     pub fn record(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, DatabaseError> {
         guarded(|| {
             let shard = self.shard(shard_of(space, key));
@@ -215,7 +218,7 @@ impl Shards {
         })
     }
 
-    /// The records or pointers under these keys.
+    /// Returns the record or pointer record stored under each of these keys.
     pub fn records_at<'a>(
         &self,
         space: Space,
@@ -229,8 +232,9 @@ impl Shards {
         })
     }
 
-    /// Records of one file that are in some segments of the log, and where: up to `limit` after a key. It takes a
-    /// look at every record.
+    /// Returns the keys and locations of one shard's records that are stored in the given log
+    /// segments. `range` holds the key to start after and the approximate result limit. This scans
+    /// every record.
     pub fn lying_in(
         &self,
         (space, index): (Space, usize),
@@ -243,7 +247,7 @@ impl Shards {
         })
     }
 
-    /// A fact of the node.
+    /// Returns the value of a node metadata entry.
     pub fn fact(&self, name: &str) -> Result<Option<Bytes>, DatabaseError> {
         guarded(|| {
             let shard = self.shard(0);
@@ -254,7 +258,7 @@ impl Shards {
         })
     }
 
-    /// The node's facts whose names begin with `prefix`.
+    /// Returns the node metadata entries whose names begin with `prefix`.
     pub fn facts_from(&self, prefix: &str) -> Result<Vec<(String, Bytes)>, DatabaseError> {
         guarded(|| {
             let shard = self.shard(0);
@@ -273,8 +277,9 @@ impl Shards {
         })
     }
 
-    /// What a space has in a range of what is wanted, up to `limit` records or about `bytes_max`. A
-    /// range of hints must be of one node's, or they do not ascend.
+    /// Scans `range` for records that match the filter, stopping at `limit` records or about
+    /// `bytes_max` bytes. A range of hints must cover only one target node, or the results are not
+    /// in key order.
     pub fn scan_chunk(
         &self,
         space: Space,
@@ -283,7 +288,7 @@ impl Shards {
         (limit, bytes_max): (usize, usize),
     ) -> Result<ScanChunk, DatabaseError> {
         let (start, end) = range;
-        // The hints of one node are in all files.
+        // The hints for one target node are spread over all shards.
         let (last_shard, last_leaf) = match (space, end) {
             (Space::Records, Bound::Included(end) | Bound::Excluded(end)) => {
                 (shard_of(space, end), leaf_of(end))
@@ -314,8 +319,9 @@ impl Shards {
         })
     }
 
-    /// The records from stored key `low` on to `high`, which is above it and has the same token, in this
-    /// order: up to `limit`, or about `bytes_max`.
+    /// Scans from `low` (inclusive) to `high` (exclusive) in the given order, stopping at `limit`
+    /// records or about `bytes_max` bytes. `high` must be greater than `low` and have the same
+    /// token.
     pub fn walk(
         &self,
         (low, high): (&[u8], &[u8]),
@@ -326,7 +332,7 @@ impl Shards {
         guarded(|| shard.view(Space::Records)?.walk((low, high), order, (limit, bytes_max)))
     }
 
-    /// Bytes of the records and hints that lie in each segment of the log, as of the last checkpoint.
+    /// Returns the bytes of live records and hints in each log segment, as of the last checkpoint.
     pub fn lying(&self) -> Result<BTreeMap<u64, u64>, DatabaseError> {
         guarded(|| {
             let mut lying = BTreeMap::new();
@@ -340,14 +346,14 @@ impl Shards {
         })
     }
 
-    /// Records stored in each file, as of the last checkpoint.
+    /// Returns the record count of each shard, as of the last checkpoint.
     pub fn records(&self) -> Result<[u64; SHARDS], DatabaseError> {
         guarded(|| {
             let mut records = [0; SHARDS];
             for (records, shard) in records.iter_mut().zip(self.all()) {
                 let transaction = shard.begin_read()?;
                 let counted = array(&transaction.open_table(META)?, META_KEYS)?;
-                // An older kvd did not count them, and had no runs.
+                // Without a stored count the shard has no runs, so the table length is exact.
                 *records = match counted {
                     Some(counted) => u64::from_be_bytes(counted),
                     None => transaction.open_table(tables::RECORDS)?.len()?,
@@ -357,7 +363,7 @@ impl Shards {
         })
     }
 
-    /// How many records each file has with this memtable, if it has so many without.
+    /// Returns the record count of each shard after `memtable` is applied, given the counts before.
     pub fn records_with(
         &self,
         memtable: &Memtable,
@@ -378,7 +384,7 @@ impl Shards {
         })
     }
 
-    /// Merges all runs there are.
+    /// Merges all sorted runs into the tables.
     pub fn merge_all(&self) -> Result<(), DatabaseError> {
         for mut merging in self.mergings() {
             while !self.merge(&mut merging)?.1 {}
@@ -386,15 +392,17 @@ impl Shards {
         Ok(())
     }
 
-    /// To be merged so that all runs there are now are in the tables.
+    /// Returns the merges that would move all current runs into the tables.
     pub fn mergings(&self) -> Vec<Merging> {
         self.all().enumerate().filter_map(|(index, shard)| shard.merging(index)).collect()
     }
 
-    /// What should be merged next: runs that are much beside what is in their table, or many, or old.
+    /// Returns the next merge to run, if any shard's runs are large relative to its table, too
+    /// numerous or too old.
     pub fn next_merging(&self) -> Result<Option<Merging>, DatabaseError> {
         guarded(|| {
-            // The one with most first: else the first files may be due again before the last had its turn.
+            // Prefer the shard with the most runs, so that the first shards cannot starve the last
+            // ones.
             let mut shards: Vec<_> = self.all().enumerate().collect();
             shards.sort_by_cached_key(|(_, shard)| std::cmp::Reverse(shard.runs().len()));
             for (index, shard) in shards {
@@ -406,22 +414,26 @@ impl Shards {
         })
     }
 
-    /// Whether there are so many runs that no more should come before some are merged.
+    /// Returns whether any shard has so many runs that flushes must wait for a merge.
     pub fn is_behind(&self) -> bool {
         self.all().any(|shard| shard.is_behind())
     }
 
-    /// Brings the next records of runs into the table; returns them, and whether that was all and the runs are
-    /// gone. A crash in between costs nothing: it is begun again, and writes the same.
+    /// Merges the next batch of records from the runs into the table. Returns those records, and
+    /// whether the merge is complete and the runs have been deleted.
+    ///
+    /// A crash during a merge is harmless, because the restarted merge writes the same records.
     pub fn merge(&self, merging: &mut Merging) -> Result<(Merged, bool), DatabaseError> {
         guarded(|| self.shard(merging.index).merge(merging))
     }
 
-    /// Brings a memtable, which holds everything of the log through segment `through`, to disk, in pieces: what
-    /// else is synced meanwhile waits for one of them. `records`: how many each file then has.
+    /// Flushes a memtable that covers the log up to and including segment `through`. `records` is
+    /// the record count of each shard after the flush. The flush uses several small transactions,
+    /// so a concurrent sync waits for at most one of them.
     ///
-    /// A crash in between leaves some files, or parts of one, ahead of others. That is well: the log is
-    /// given up only when all are done, and replaying it writes the same states again.
+    /// A crash during the flush can leave some shards, or parts of one, ahead of others. This is
+    /// safe because the log is recycled only after all shards are done, and replaying it writes the
+    /// same states again.
     pub fn checkpoint(
         &self,
         memtable: &Memtable,
@@ -438,10 +450,10 @@ impl Shards {
     }
 }
 
-/// What a memtable has of a space for one file.
+/// Iterates over the entries of a memtable that belong to one namespace and shard.
 fn part(memtable: &Memtable, space: Space, index: usize) -> impl Iterator<Item = (&[u8], &[u8])> {
     let is_ours = move |key: &[u8]| shard_of(space, key) == index;
-    // Its records are side by side; hints are sorted by the node they are for.
+    // A shard's records are contiguous, but hints are sorted by target node first.
     let first = [(index << SHARD_SHIFT) as u8];
     let start: &[u8] = if space == Space::Records && index > 0 { &first } else { &[] };
     let records = memtable.of(space).range(start, Bound::Unbounded);
@@ -454,8 +466,8 @@ thread_local! {
     static GUARDED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Whether this thread is inside redb, where a panic is taken for an error of the disk: a damaged
-/// page can make redb panic.
+/// Returns whether this thread is inside a redb call whose panics are caught. A corrupt page can
+/// make redb panic, so such a panic is treated as a disk error.
 pub fn is_guarded() -> bool {
     GUARDED.get()
 }
@@ -464,16 +476,18 @@ fn guarded<T>(work: impl FnOnce() -> Result<T, DatabaseError>) -> Result<T, Data
     let before = GUARDED.replace(true);
     let outcome = catch_unwind(AssertUnwindSafe(work));
     GUARDED.set(before);
-    let panicked = || DatabaseError::Corrupted("redb panicked on a damaged page".into());
+    let panicked = || DatabaseError::Corrupted("redb panicked while accessing a corrupt page".into());
     outcome.unwrap_or_else(|_| Err(panicked()))
 }
 
-/// Facts are kept apart from what the files say of themselves.
+/// Returns the `meta` table key of a node metadata entry. The prefix separates these entries from
+/// the shard's own metadata.
 fn fact_key(name: &str) -> String {
     format!("fact:{name}")
 }
 
-/// A key's file, by its token. A hint's key has the uid it is for before that.
+/// Returns the index of the shard that stores a key, based on its token. In a hint key, the token
+/// follows the target's UID.
 pub fn shard_of(space: Space, key: &[u8]) -> usize {
     let token_at = match space {
         Space::Records => 0,
@@ -482,23 +496,23 @@ pub fn shard_of(space: Space, key: &[u8]) -> usize {
     key.get(token_at).map_or(0, |first| usize::from(first >> SHARD_SHIFT))
 }
 
-/// The leaf that a stored key of a record belongs to, or one that would begin so.
+/// Returns the Merkle leaf for a record's stored key, or for a prefix of one.
 fn leaf_of(key: &[u8]) -> u32 {
     let token = key.first_chunk().map_or(0, |token| u128::from_be_bytes(*token));
     Span::leaf_of(Token(token)).first
 }
 
-/// Every table of records or hints, by its space and file.
+/// Iterates over the namespace and shard index of every record and hint table.
 pub fn all_tables() -> impl Iterator<Item = (Space, usize)> {
     [Space::Records, Space::Hints].into_iter().flat_map(|it| (0..SHARDS).map(move |at| (it, at)))
 }
 
-/// Name of the file of a part of the ring.
+/// Returns the file name of a shard.
 pub fn shard_name(index: usize) -> String {
     format!("shard-{index}.redb")
 }
 
-/// Whether a file is one of the database's, by its name.
+/// Returns whether `name` is the name of a shard file.
 pub fn is_one(name: &str) -> bool {
     (0..SHARDS).any(|index| name == shard_name(index))
 }

@@ -9,15 +9,17 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-/// A key with its first bytes.
+/// A key with its first 16 bytes stored inline.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Headed {
-    /// Filled up with zeros: of two that are equal the keys themselves decide.
+    /// The first 16 bytes of the key, padded with zeros. The full keys are compared only if these
+    /// are equal.
     head: u128,
     key: Bytes,
 }
 
-/// The first bytes of a key as a number: two that differ are in the order of their keys.
+/// Returns the first 16 bytes of a key as a zero-padded integer. If two prefixes differ, they have
+/// the same order as their keys.
 pub fn head(key: &[u8]) -> u128 {
     let mut head = [0; 16];
     let length = key.len().min(head.len());
@@ -47,7 +49,7 @@ impl PartialOrd for Headed {
     }
 }
 
-/// What a key is looked up by, whoever owns its bytes.
+/// The prefix and bytes of a key. This trait lets lookups use a borrowed key.
 trait Parts {
     fn parts(&self) -> (u128, &[u8]);
 }
@@ -90,10 +92,11 @@ impl PartialEq for dyn Parts + '_ {
 
 impl Eq for dyn Parts + '_ {}
 
-/// Bits for each key, at least: of the keys that are not there one in sixteen or fewer seem to be.
+/// The minimum number of bitmap bits per key, which limits the false positive rate to 1/16.
 const BITS_A_KEY: usize = 16;
 
-/// One bit for each key by the end of its head, which a token makes as good as random.
+/// A bitmap with one bit set per key. The bit is selected by the low bits of the key's prefix,
+/// which are effectively random for a token.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 struct Seen(Vec<u64>);
 
@@ -121,7 +124,7 @@ impl Seen {
     }
 }
 
-/// Key → record, in the order of the keys' bytes.
+/// A map from keys to records, sorted by key bytes.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Sorted {
     records: BTreeMap<Headed, Bytes>,
@@ -129,7 +132,7 @@ pub struct Sorted {
 }
 
 impl Sorted {
-    /// Puts in a record; gives back the one of this key that was there.
+    /// Inserts a record, and returns the previous record of the key.
     pub fn insert(&mut self, key: Bytes, record: Bytes) -> Option<Bytes> {
         let key = Headed::new(key);
         let head = key.head;
@@ -141,7 +144,7 @@ impl Sorted {
         before
     }
 
-    /// The record of a key.
+    /// Returns the record of a key.
     pub fn get(&self, key: &[u8]) -> Option<&Bytes> {
         let head = head(key);
         if self.records.is_empty() || !self.seen.may_have(head) {
@@ -150,27 +153,27 @@ impl Sorted {
         self.records.get(&(head, key) as &dyn Parts)
     }
 
-    /// Whether there is one.
+    /// Returns whether the map contains `key`.
     pub fn contains_key(&self, key: &[u8]) -> bool {
         self.get(key).is_some()
     }
 
-    /// How many there are.
+    /// Returns the number of keys in the map.
     pub fn len(&self) -> usize {
         self.records.len()
     }
 
-    /// Whether there is none at all.
+    /// Returns whether the map has no keys.
     pub fn is_empty(&self) -> bool {
         self.records.is_empty()
     }
 
-    /// All of them, in order.
+    /// Iterates over all keys and records in key order.
     pub fn iter(&self) -> impl Iterator<Item = (&Bytes, &Bytes)> {
         self.records.iter().map(|(headed, record)| (&headed.key, record))
     }
 
-    /// Those from `start` on to `end`, in order. The end is not before the start.
+    /// Iterates in key order from `start` (inclusive) to `end`. `end` must not be before `start`.
     pub fn range(
         &self,
         start: &[u8],
@@ -186,7 +189,8 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// Short and long, with zeros at their ends, and many that begin alike.
+    /// Generates short and long keys, including keys with trailing zeros and keys with a common
+    /// prefix.
     fn key() -> impl Strategy<Value = Bytes> {
         let head = prop::sample::select(vec![0_usize, 1, 15, 16, 17]);
         let tail = prop::collection::vec(0..3_u8, 0..4);

@@ -100,8 +100,8 @@ pub fn set_batch_scheduling(is_batch: bool) {
     }
 }
 
-/// The total time that the threads of this process have spent running or, if the system reports it,
-/// waiting for a CPU. The total can decrease when a thread exits.
+/// Returns the total time that the threads of this process have spent running or, if the system
+/// reports it, waiting for a CPU. The total can decrease when a thread exits.
 pub fn busy_time() -> Option<Duration> {
     let thread_ns = |thread: DirEntry| {
         // The file is missing if the thread has just exited.
@@ -113,24 +113,24 @@ pub fn busy_time() -> Option<Duration> {
     Some(Duration::from_nanos(threads.filter_map(thread_ns).sum()))
 }
 
-/// The resident set size of this process, if the system reports it.
+/// Returns the resident set size of this process, if the system reports it.
 pub fn resident_bytes() -> Option<u64> {
     let statm = read_to_string("/proc/self/statm").ok()?;
     let pages: u64 = statm.split(' ').nth(1)?.parse().ok()?;
     Some(pages * rustix::param::page_size() as u64)
 }
 
-/// The number of open file descriptors, if the system reports it.
+/// Returns the number of open file descriptors, if the system reports it.
 pub fn open_files() -> Option<usize> {
     Some(read_dir("/proc/self/fd").ok()?.count())
 }
 
-/// The memory limit of this process's control group (v2), if it has one.
+/// Returns the memory limit of this process's control group (v2), if it has one.
 pub fn memory_limit_bytes() -> Option<u64> {
     cgroup_limit_bytes(&read_to_string("/proc/self/cgroup").ok()?, Path::new("/sys/fs/cgroup"))
 }
 
-/// The lowest limit of a control group and its ancestors.
+/// Returns the lowest memory limit of a control group and its ancestors.
 fn cgroup_limit_bytes(groups: &str, root: &Path) -> Option<u64> {
     let own = root.join(groups.lines().find_map(|line| line.strip_prefix("0::/"))?);
     // A group without a limit contains `max`, which does not parse.

@@ -27,7 +27,7 @@ pub use selected::{
 use rustix::time::{ClockId, clock_gettime};
 use std::time::Duration;
 
-/// The user and system CPU time that this process has used.
+/// Returns the user and system CPU time that this process has used.
 pub fn cpu_time() -> Duration {
     Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap_or_default()
 }

@@ -44,7 +44,7 @@ pub fn set_thread_niceness(_niceness: i32) {}
 /// Does nothing, because POSIX has no batch scheduling policy.
 pub fn set_batch_scheduling(_is_batch: bool) {}
 
-/// The CPU time of this process. It does not include time spent waiting for a CPU.
+/// Returns the CPU time of this process. It does not include time spent waiting for a CPU.
 pub fn busy_time() -> Option<Duration> {
     Some(super::cpu_time())
 }

@@ -1,4 +1,4 @@
-//! What each kind of write that mints no dot makes of a record or a hint, within a group.
+//! Applies writes that do not create a new dot to the records and hints of a commit group.
 
 use super::ballots::FACT_BALLOTS;
 use super::batch::Batch;
@@ -28,14 +28,15 @@ pub(super) fn merge(
     makes_whole: bool,
 ) -> Result<(), StoreError> {
     let stored_key = Bytes::from(record::stored_key(key));
-    // What makes a copy whole may be no news but for its damage: that has to be looked at.
-    // A register that is only marked partial is rewritten too, and its outline lacks the request history.
+    // A repair must read the full record, because it may add no new versions and only replace
+    // corrupt data. A register that is merely being marked partial is also read in full, because it
+    // is rewritten and its outline lacks the request history.
     let needs_record = makes_whole || (object.is_partial() && key.keyspace().is_linearizable());
     let without_values = |placed: &Placed| placed.before_merge(object).filter(|_| !needs_record);
     let local = batch.current(store, &stored_key, without_values)?;
     let is_new = local.is_none();
     if is_new && makes_whole {
-        return Ok(()); // it was given up meanwhile
+        return Ok(()); // the record was dropped during the repair
     }
     let was_partial = local.as_ref().is_some_and(Object::is_partial);
     let is_partial = (was_partial || object.is_partial()) && !makes_whole;
@@ -50,10 +51,10 @@ pub(super) fn merge(
         }
     };
     if !is_news && is_partial == was_partial {
-        return Ok(()); // it is on disk already: a repair that raced another
+        return Ok(()); // already stored, for example by a concurrent repair
     }
     if makes_whole && key.keyspace().is_linearizable() {
-        // What it had promised went with what was damaged.
+        // The replica's promise was lost with the corrupt record.
         let promised = Ballot { time: lock(&store.ballots).through, tag: u64::MAX };
         copy = Register::of(copy).with_promise(promised).into_object();
     }
@@ -92,7 +93,7 @@ pub(super) fn merge_outline(
     Ok(true)
 }
 
-/// Has a replica of a register promise or take something.
+/// Applies a Paxos prepare or accept request to this node's replica of a register.
 pub(super) fn decide(
     store: &Inner,
     batch: &mut Batch,
@@ -102,7 +103,7 @@ pub(super) fn decide(
     let stored_key = Bytes::from(record::stored_key(key));
     let local = batch.current(store, &stored_key, |_| None)?;
     if local.as_ref().is_some_and(Object::is_partial) {
-        return Err(StoreError::BadRecord); // nobody knows what it had promised
+        return Err(StoreError::BadRecord); // the replica's earlier promise is unknown
     }
     let is_new = local.is_none();
     let held = Register::of(local.unwrap_or_default());
@@ -128,18 +129,20 @@ pub(super) fn forget_ballots(store: &Inner, batch: &mut Batch, through: u64) {
     }
 }
 
-/// Writes a record again, so that the segment it lies in can be given up; unless a newer state of the key
-/// has come meanwhile. In the log it is a write like any other: what comes after it is newer.
+/// Rewrites a record so that its segment can be recycled, unless the key has been overwritten since
+/// the record was read. The rewrite is an ordinary log entry, so later entries supersede it.
 pub(super) fn shift(store: &Inner, batch: &mut Batch, it: Moved) -> Result<(), StoreError> {
     let Moved { space, key, place, record, as_of } = it;
     let is_recent = batch.memtable.of(space).contains_key(&key)
         || read(&store.memtables).record(space, &key).is_some();
-    // Whatever came since and is not recent any more was brought in since.
+    // A newer write that is no longer in a memtable must have been flushed, which would have
+    // changed the flush count.
     if !is_recent && as_of == Some(store.brought_in.load(Ordering::Acquire)) {
         batch.write(space, key, record);
         return Ok(());
     }
-    // An amendment keeps the record in its place, and must move with it.
+    // An amendment does not change the record's location, and must be carried over to the rewritten
+    // record.
     let stored = batch.stored(store, space, &key)?;
     if let Some(pointer) = stored.filter(|stored| record::place(&key, stored) == Some(place)) {
         let record = record::resolve(&key, pointer, Some(record));
@@ -148,13 +151,13 @@ pub(super) fn shift(store: &Inner, batch: &mut Batch, it: Moved) -> Result<(), S
     Ok(())
 }
 
-/// A large record that is damaged in the log comes into the database as it is: it is unlike every whole copy
-/// from then on.
+/// Copies a corrupt record from the value log into the database unchanged, so that its digest
+/// differs from that of every intact copy.
 pub(super) fn show_damage(store: &Inner, batch: &mut Batch, key: &Key) -> Result<(), StoreError> {
     let stored_key = Bytes::from(record::stored_key(key));
     let Some(found) = batch.newest(store, Space::Records, &stored_key)? else { return Ok(()) };
     match record::open(&stored_key, found.clone()) {
-        Ok(_) => {} // healed, or written to, meanwhile
+        Ok(_) => {} // repaired or overwritten in the meantime
         Err(BadRecord::Missing) => {
             batch.write(Space::Records, stored_key, Bytes::from_static(record::NOTHING));
         }
@@ -163,8 +166,9 @@ pub(super) fn show_damage(store: &Inner, batch: &mut Batch, key: &Key) -> Result
     Ok(())
 }
 
-/// Takes away a tombstone that every replica has, or a value whose time is over, or whatever this node is to hold no more. Its actor
-/// goes with it: the next write of the key is named by another.
+/// Removes a record if its digest is unchanged. The record is a tombstone that every replica has,
+/// an expired value, or a copy that this node no longer owns. The key's actor is removed with it,
+/// so the next write uses a new actor.
 pub(super) fn reap(
     store: &Inner,
     batch: &mut Batch,
@@ -178,7 +182,7 @@ pub(super) fn reap(
         if key.keyspace().is_linearizable()
             && let Some(copy) = batch.current(store, &stored_key, |_| None)?
         {
-            // An older proposal must not find the key as if nothing had been.
+            // Reject older proposals, which would otherwise see the key as never written.
             let register = Register::of(copy);
             forget_ballots(store, batch, register.newest_time());
             if only_tombstone && register.name().is_some() {
@@ -241,13 +245,15 @@ pub(super) fn keep_hint(
     Ok(())
 }
 
-/// What a hint counts for in the totals; 0 if there is none. An amendment does not change it.
+/// Returns the number of bytes that a hint contributes to the totals, or 0 if the hint does not
+/// exist. An amendment does not change this size.
 fn hint_bytes(store: &Inner, batch: &Batch, hint_key: &Bytes) -> Result<usize, StoreError> {
     let stored = batch.stored(store, Space::Hints, hint_key)?;
     Ok(stored.map_or(0, |stored| hint_key.len() + record::length(hint_key, &stored)))
 }
 
-/// What was kept of a key is damaged: what is missing there has to be found by comparing.
+/// Records that a hint for `target` was lost to corruption, so that anti-entropy must find the
+/// missing write.
 fn lost_hint(store: &Inner, batch: &mut Batch, target: Uid) {
     batch.totals(store, target).overflowed = true;
     lock(&store.overflows).insert(target, clock::now());
@@ -266,7 +272,7 @@ pub(super) fn drop_hint(
     if let Some(digest) = digest {
         match store.decode_or_damaged(&hint_key, bytes) {
             kept if kept.is_partial() => lost_hint(store, batch, target),
-            kept if Digest::of(&stored_key, &kept) != digest => return Ok(()), // it has grown meanwhile
+            kept if Digest::of(&stored_key, &kept) != digest => return Ok(()), // the hint changed after it was read
             _ => {}
         }
     }

@@ -1,5 +1,5 @@
-//! Ballots of linearizable keyspaces, as far as all keys of a node together go: what it promised at most, and
-//! what it may have forgotten.
+//! Node-wide Paxos ballot bounds for linearizable keyspaces: the highest ballot promised for any
+//! key, and the floor below which promises may have been discarded.
 
 use super::job::{Answer, Decided, Job};
 use super::store::Store;
@@ -11,23 +11,26 @@ use kvd_core::version::hlc::Counter;
 use std::collections::BTreeMap;
 use tokio::sync::oneshot;
 
-/// The fact of them: 8 bytes each, `ceiling`, `floor` and `collected`.
+/// The name of the node metadata entry that stores `ceiling`, `floor` and `collected`, 8 bytes
+/// each.
 pub(super) const FACT_BALLOTS: &str = "ballots";
 
-/// How far above a promised ballot the ceiling is put, milliseconds: it is written once in so long.
+/// The distance between a promised ballot and the new ceiling, in milliseconds. The ceiling is
+/// persisted at most once per step.
 const CEILING_STEP_MS: u64 = 1_000;
 
 /// Keys are hashed into this many buckets to track which of them had a tombstone collected.
 const COLLECTED_BUCKETS: u32 = 65_536;
 
-/// Times of ballots.
+/// Node-wide bounds on ballot times.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub(super) struct Ballots {
-    /// None that was promised is later.
+    /// An upper bound on the time of every ballot that this node has promised.
     pub(super) through: u64,
-    /// On disk: none that was promised before a stop is later.
+    /// The persisted upper bound on promised ballot times, which survives a restart.
     ceiling: u64,
-    /// None up to this is promised any more, of any key: what was known of such may be forgotten.
+    /// Ballots at or below this time are rejected for every key, so state about them can be
+    /// discarded.
     pub(super) floor: u64,
     /// The newest time in any collected tombstone.
     collected: u64,
@@ -38,7 +41,7 @@ pub(super) struct Ballots {
 }
 
 impl Ballots {
-    /// As the last start left them.
+    /// Restores the bounds from the node metadata entry written before the last shutdown.
     pub(super) fn of_fact(fact: Option<Bytes>) -> Self {
         let mut fact = fact.unwrap_or_default();
         let ceiling = fact.try_get_u64().unwrap_or_default();
@@ -63,7 +66,8 @@ impl Ballots {
         fact.into()
     }
 
-    /// One of this time is promised; gives what is to be written with the promise, if anything.
+    /// Records a promise for a ballot with this time. Returns the metadata entry to write with the
+    /// promise if the ceiling was raised.
     pub(super) fn promise(&mut self, time: u64) -> Option<Bytes> {
         self.through = self.through.max(time);
         if self.through <= self.ceiling {
@@ -73,7 +77,7 @@ impl Ballots {
         Some(self.to_fact())
     }
 
-    /// What is known of ballots up to this time may be forgotten; gives what is to be written.
+    /// Raises the floor to `time`. Returns the metadata entry to write if the floor changed.
     pub(super) fn forget(&mut self, time: u64) -> Option<Bytes> {
         if time <= self.floor {
             return None;
@@ -103,8 +107,10 @@ fn bucket(key: &Key) -> u32 {
 }
 
 impl Store {
-    /// Has this replica of a register promise or take something. The result comes when that is on disk: what it
-    /// held before, or why it did not.
+    /// Submits a Paxos prepare or accept request to this node's replica of a register.
+    ///
+    /// The first result is the previous state of the register, or the reason for the rejection. The
+    /// second result arrives when the change is durable.
     pub fn decide(&self, key: Key, ask: Ask) -> (Answer<Decided>, Answer<()>) {
         let (decided, when_decided) = oneshot::channel();
         let (synced, when_synced) = oneshot::channel();
@@ -116,17 +122,17 @@ impl Store {
         (when_decided, when_synced)
     }
 
-    /// No ballot that this node promised is of a later time.
+    /// Returns an upper bound on the time of every ballot that this node has promised.
     pub fn ballots_through(&self) -> u64 {
         lock(&self.inner.ballots).through
     }
 
-    /// The newest ballot time of a collected tombstone that may have belonged to this key.
+    /// Returns the newest ballot time of a collected tombstone that may have belonged to this key.
     pub fn collected_through(&self, key: &Key) -> u64 {
         lock(&self.inner.ballots).collected_of(key)
     }
 
-    /// From now on promises no ballot up to this time.
+    /// Makes this node reject all future ballots with a time at or below `through`.
     pub fn forget_ballots(&self, through: u64) -> Answer<()> {
         let (synced, when_synced) = oneshot::channel();
         self.inner.submit(Job::ForgetBallots { through, synced }, 0);
@@ -142,7 +148,7 @@ mod tests {
     fn after_a_restart_no_promise_is_above_what_is_known() {
         let mut ballots = Ballots::default();
         let written = ballots.promise(Counter::at_ms(500).0).unwrap();
-        assert_eq!(ballots.promise(Counter::at_ms(1_500).0), None, "within the ceiling");
+        assert_eq!(ballots.promise(Counter::at_ms(1_500).0), None, "a ballot below the ceiling needs no write");
         let resumed = Ballots::of_fact(Some(written));
         assert!(resumed.through >= ballots.through);
         let written = ballots.forget(7).unwrap();

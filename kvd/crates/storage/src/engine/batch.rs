@@ -1,4 +1,5 @@
-//! A group of writes while it is made. Each sees those before it; nobody else does until it is on disk.
+//! A commit group under construction. Each write sees the earlier writes of its group, but readers
+//! see none of them until the group is durable.
 
 use super::hint_arcs::Change;
 use super::hint_totals::HintTotals;
@@ -16,29 +17,32 @@ use kvd_core::version::object::Object;
 use std::collections::BTreeMap;
 use tokio::sync::oneshot;
 
-/// A group being made: what goes to the log, its newest states, and who is to be told.
+/// A commit group under construction: its log entries, the resulting key states, and the callers to
+/// notify.
 #[derive(Default)]
 pub(super) struct Batch {
     pub(super) log: Group,
     pub(super) memtable: Memtable,
-    /// All of it in order, each with where in the group its value begins.
+    /// All entries in write order, each with the offset of its value within the group.
     pub(super) written: Vec<(Entry, u64)>,
-    /// By how many records each file of the database grows; the numbers wrap.
+    /// The change in the record count of each shard. Decrements wrap around.
     pub(super) keys: [u64; SHARDS],
-    /// How much is kept for the nodes this group is about, once it is done.
+    /// The hint totals after this group commits, for each target node that it affects.
     pub(super) hints: BTreeMap<Uid, HintTotals>,
-    /// What changes of it, hint by hint.
+    /// The changes to individual hints, used to update the per-arc counts.
     pub(super) changes: Vec<Change>,
     pub(super) synced: Vec<Synced>,
-    /// Who waits for a page of hints to be counted.
+    /// Callers waiting for a page of hints to be counted.
     pub(super) counting: Vec<oneshot::Sender<Result<bool, StoreError>>>,
     pub(super) checkpoints: Vec<Synced>,
 }
 
 impl Batch {
-    /// A key's newest copy, or what may stand for it: of a large one no value is read if `without_values`
-    /// makes do with what the database has. A bad record holds nothing: its actor is not used again,
-    /// and what is written now is a partial copy.
+    /// Returns the latest copy of a key.
+    ///
+    /// The values of a large record are not read if `without_values` can build a sufficient object
+    /// from the pointer record. A corrupt record yields an empty partial object, so its actor is
+    /// not reused and the next write produces a partial copy.
     pub(super) fn current(
         &self,
         store: &Inner,
@@ -60,7 +64,8 @@ impl Batch {
         Ok(found.map(|bytes| store.decode_or_damaged(key, bytes)))
     }
 
-    /// A key's newest record, or its place.
+    /// Returns the latest entry for a key in stored form: the record itself, or a pointer into the
+    /// value log.
     pub(super) fn stored(
         &self,
         store: &Inner,
@@ -84,8 +89,8 @@ impl Batch {
         record.transpose().map_err(|error| store.stop(&error))
     }
 
-    /// The amended pointer that can be written in place of `copy`, if the stored record has the same
-    /// siblings. The caller must have found that record intact.
+    /// Returns the amended pointer that can be written in place of `copy`, if the stored record has
+    /// the same siblings. The caller must have verified that record.
     pub(super) fn amendment(
         &self,
         store: &Inner,
@@ -107,7 +112,7 @@ impl Batch {
         self.write(Space::Records, key, value);
     }
 
-    /// Takes away a record that there is.
+    /// Removes a record, which must exist.
     pub(super) fn remove(&mut self, key: Bytes) {
         let keys = &mut self.keys[shard_of(Space::Records, &key)];
         *keys = keys.wrapping_sub(1);
@@ -121,7 +126,7 @@ impl Batch {
         self.memtable.insert(entry);
     }
 
-    /// How much is kept for a node, this group included.
+    /// Returns the hint totals for `target`, including the changes made by this group.
     pub(super) fn totals(&mut self, store: &Inner, target: Uid) -> &mut HintTotals {
         let before = || lock(&store.hints).get(&target).copied().unwrap_or_default();
         self.hints.entry(target).or_insert_with(before)

@@ -19,22 +19,24 @@ use std::sync::mpsc::SyncSender;
 use std::sync::{Arc, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
-/// At least so often it is looked whether anybody still holds the store.
+/// The maximum interval between checks for whether the store has been dropped.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// An active memtable is checkpointed when it is so old, however small.
+/// The age at which the active memtable is checkpointed regardless of its size.
 const CHECKPOINT_EVERY: Duration = Duration::from_secs(60);
 
-/// Where room is needed at once, what was deleted since is looked for so often: that takes a checkpoint.
+/// The interval between garbage collections while space is needed urgently. Each one requires a
+/// checkpoint to detect recent deletes.
 const COLLECT_EVERY: Duration = Duration::from_secs(5);
 
-/// How far checkpoints stand back behind everything else.
+/// The niceness of the checkpoint thread, which lowers its priority relative to requests.
 const CHECKPOINT_NICENESS: i32 = 10;
 
-/// The thread that brings frozen memtables into the database.
+/// Runs the checkpoint thread, which flushes frozen memtables to the database.
 ///
-/// It has `collect` look for room to be given back: after each, since only a checkpoint leaves gaps, and again
-/// and again while the disk is full, or all there is was asked for.
+/// The thread triggers value-log garbage collection through `collect` after every checkpoint,
+/// because dead bytes are counted only by checkpoints. It also triggers it periodically while the
+/// disk is full or an operator has asked to reclaim all space.
 pub(super) fn run(store: &Weak<Inner>, spares: &Spares, collect: &SyncSender<()>) {
     platform::set_thread_niceness(CHECKPOINT_NICENESS); // requests take priority
     let mut last = clock::now();
@@ -84,7 +86,7 @@ pub(super) fn run(store: &Weak<Inner>, spares: &Spares, collect: &SyncSender<()>
             }
             Wait::Again => {
                 if GcReason::of(&store) != GcReason::DeadBytes && last.elapsed() > COLLECT_EVERY {
-                    let _ = collect.try_send(()); // or it is at it
+                    let _ = collect.try_send(()); // fails if a collection is already pending
                 }
                 match guarded(&store, || merging.look(&store)) {
                     Ok(()) => continue,
@@ -102,29 +104,29 @@ pub(super) fn run(store: &Weak<Inner>, spares: &Spares, collect: &SyncSender<()>
         let mut waiting = std::mem::take(&mut checkpoint.waiting);
         waiting.append(&mut checkpoint.asked);
         waiting.retain(|it| !it.is_closed());
-        // For who still waits runs are merged too. A node that stops leaves them as they are.
+        // Merge the runs too if a caller is still waiting. During shutdown, runs are left unmerged.
         match &outcome {
             Ok(()) if !is_last && !waiting.is_empty() => merging.want_all(&store, waiting),
             outcome => answer_all(waiting, outcome),
         }
         let next = std::mem::take(&mut checkpoint.next);
-        // Under the lock: nobody can begin to wait after this looks, unseen.
+        // The lock was held until here, so no caller can have started waiting unnoticed.
         drop(checkpoint);
         store.checkpoint_changed.notify_all();
         next.into_iter().for_each(|done| store.submit(Job::Checkpoint { done }, 0));
         if let Err(error) = outcome {
             return merging.break_off(&error);
         }
-        let _ = collect.try_send(()); // or it is at it, and looks again
+        let _ = collect.try_send(()); // fails if a collection is already pending
     }
 }
 
-/// What `work` leads to; a panic in it stops the store.
+/// Runs `work`, and stops the store if it panics.
 fn guarded<T>(
     store: &Inner,
     work: impl FnOnce() -> Result<T, StoreError>,
 ) -> Result<T, StoreError> {
-    let panicked = |_| Err(store.stop(&"a checkpoint panicked"));
+    let panicked = |_| Err(store.stop(&"the checkpoint thread panicked"));
     catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(panicked)
 }
 
@@ -134,29 +136,35 @@ enum Wait {
     Merge,
     Compact,
     Again,
-    /// The store closes or has stopped.
+    /// The store is closing or has stopped.
     Over(String),
 }
 
-/// How many more records are merged before a memtable comes in, when so many were since the one before: more than it brings,
-/// while there is something to merge. Were merges left for quiet times, there would be none under a steady load, and in
-/// the end all writes would wait until a whole table was merged: ten seconds with ten million keys.
+/// Returns how many more records must be merged before `memtable` is flushed, given that `merged`
+/// records have been merged since the previous flush.
+///
+/// While runs need merging, each flush must be preceded by merging more records than it adds. If
+/// merges ran only in idle periods, a steady load would starve them, and eventually all writes
+/// would stall until a whole table was merged. That takes ten seconds with ten million keys.
 fn owed(memtable: &Memtable, merged: usize) -> usize {
-    // With less, the last of four files that are due together would be behind before it is merged.
+    // With a smaller factor, if all four shards become due together, the last one accumulates too
+    // many runs before it is merged.
     (memtable.records.len() * 3 / 2).saturating_sub(merged)
 }
 
-/// Tells the writer how long the merges still [`owed`] will take, at the rate of those done so far.
+/// Publishes the estimated time needed to pay off the [`merge_debt`], based on the merge rate so
+/// far. The writer uses the estimate for throttling.
 fn tell_what_is_owed(store: &Inner, merged: usize, took: Duration) {
     let owed = read(&store.memtables).frozen.as_ref().map_or(0, |memtable| owed(memtable, merged));
-    // A few records take as long as a whole piece: the time of a commit.
+    // The commit dominates, so a few records take as long as a full merge step.
     let ms = took.as_millis() as usize * owed / merged.max(MERGED_AT_ONCE);
     store.merges_owed_ms.store(ms as u64, Ordering::Relaxed);
 }
 
-/// Waits for the next memtable to bring in, or the next step of a compaction, if `due` is when one
-/// under way goes on, or of merging, if there is something to merge: then `merged` is how many records were since the
-/// last memtable.
+/// Waits for the next task: a memtable flush, a compaction step or a merge step.
+///
+/// `due` is the time of the next step of a running compaction. `merged` is set if there are runs to
+/// merge, and holds the number of records merged since the last flush.
 fn wait(store: &Inner, last: &mut Instant, due: Option<Instant>, merged: Option<usize>) -> Wait {
     let merges = merged.is_some();
     let is_last = lock(&store.jobs).is_none();
@@ -177,7 +185,7 @@ fn wait(store: &Inner, last: &mut Instant, due: Option<Instant>, merged: Option<
         return Wait::MergeAll(std::mem::take(&mut checkpoint.asked));
     }
     let comes_first = |memtable: &Memtable| match merged {
-        // A node that stops leaves runs as they are.
+        // During shutdown, runs are left unmerged.
         Some(merged) if !checkpoint.closing && !is_last => {
             owed(memtable, merged) == 0 && !store.shards.is_behind()
         }
@@ -192,12 +200,12 @@ fn wait(store: &Inner, last: &mut Instant, due: Option<Instant>, merged: Option<
     if checkpoint.closing {
         return Wait::Over("the node is shutting down".into());
     }
-    // While a memtable waits for its turn nothing else comes between.
+    // Compaction must not delay a memtable that is waiting for merges.
     let is_due = is_due(checkpoint.compact) && !(merges && checkpoint.segments.is_some());
     drop(checkpoint);
     if last.elapsed() > CHECKPOINT_EVERY {
         *last = clock::now();
-        drop(store.ask_for_checkpoint()); // nobody waits for it
+        drop(store.ask_for_checkpoint()); // the result is not needed
     }
     match () {
         () if is_due => Wait::Compact,
@@ -206,7 +214,8 @@ fn wait(store: &Inner, last: &mut Instant, due: Option<Instant>, merged: Option<
     }
 }
 
-/// Brings a memtable into the database, which then has so many `keys`. A compaction under way takes part.
+/// Flushes a memtable to the database, and to the new file of any running compaction. `keys` is the
+/// record count of each shard after the flush.
 fn bring_in(
     store: &Inner,
     memtable: &Memtable,
@@ -220,7 +229,7 @@ fn bring_in(
         let before = keys;
         keys = store.shards.records_with(memtable, before).map_err(|error| store.stop(&error))?;
         for (index, count) in store.keys.iter().enumerate() {
-            // Fewer, if it took some away: the sum wraps.
+            // The addition wraps if the memtable removed more records than it added.
             count.fetch_add(keys[index].wrapping_sub(before[index]), Ordering::Relaxed);
         }
         store.is_counted.store(true, Ordering::Relaxed);
@@ -236,8 +245,8 @@ fn bring_in(
     Ok(())
 }
 
-/// Gives up the parts of the log in which nothing lies any more, of those that are in the database, which it is
-/// `through` this one; and what was never written of those that have `ended`.
+/// Recycles the log segments up to `through` that contain no live records, and truncates the unused
+/// tails of the `ended` segments. All of these segments must have been flushed.
 fn give_up_segments(
     store: &Inner,
     spares: &Spares,

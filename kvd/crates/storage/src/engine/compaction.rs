@@ -2,28 +2,29 @@
 
 use crate::shards::SHARDS;
 
-/// How compaction is going, for people.
+/// The progress of the current or most recent compaction, as reported to operators.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Compaction {
-    /// One is under way.
+    /// Whether a compaction is in progress.
     pub running: bool,
-    /// The one under way, or the last, Unix milliseconds; 0: none since the store was opened.
+    /// The start time of the current or most recent compaction, in Unix milliseconds. 0 if none has
+    /// started since the store was opened.
     pub started_at_ms: u64,
-    /// 0: not ended.
+    /// The end time of the compaction in Unix milliseconds, or 0 if it has not ended.
     pub ended_at_ms: u64,
-    /// Files that are done.
+    /// The number of shard files that have been compacted.
     pub files_done: usize,
-    /// Part of all that is done.
+    /// The completed fraction of the compaction, from 0 to 1.
     pub ratio: f64,
-    /// What the files that are done took before, bytes.
+    /// The size of the completed shard files before compaction, in bytes.
     pub bytes_before: u64,
-    /// What they take now, bytes.
+    /// The size of the completed shard files after compaction, in bytes.
     pub bytes_after: u64,
-    /// Why it broke off; empty: it did not.
+    /// The reason why the compaction was aborted, or an empty string if it was not.
     pub error: String,
 }
 
 impl Compaction {
-    /// Files in all.
+    /// The total number of shard files to compact.
     pub const FILES: usize = SHARDS;
 }

@@ -13,28 +13,29 @@ use std::io;
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot::error::TryRecvError;
 
-/// Bytes of records copied a second, at most: requests go first.
+/// The maximum copy rate of a compaction, which leaves disk bandwidth for requests.
 const BYTES_PER_SECOND: u64 = 64 * 1024 * 1024;
 
-/// A step copies at most so many bytes, and one part in so many of the write buffer: a checkpoint
-/// waits for one.
+/// One compaction step copies at most `STEP_BYTES_MAX`, and at most the write buffer size divided
+/// by `STEP_DIVISOR`. Steps are small because a checkpoint may have to wait for one.
 const STEP_BYTES_MAX: usize = 8 * 1024 * 1024;
 const STEP_PARTS: usize = 4;
 
-/// How often it is looked whether what is recent was brought in.
+/// The interval between checks for whether the initial checkpoint has finished.
 const LOOK_EVERY: Duration = Duration::from_millis(10);
 
-/// A compaction under way.
+/// The state of a running compaction. Each variant holds the earliest time of the next step.
 pub(super) enum Compactor {
-    /// First what is recent is brought in: what it supersedes need not be copied.
+    /// Waiting for the initial checkpoint, which avoids copying records that the memtables
+    /// supersede.
     Checkpoint(Answer<()>, Instant),
-    /// A file is written anew; when the next step may be made.
+    /// Copying a shard into a new file.
     Copy(Copy, Instant),
 }
 
-/// Why a copy is not gone on with.
+/// The reason why a compaction cannot continue.
 enum Obstacle {
-    /// There is no room, or too much else to do. Nothing is lost.
+    /// The disk is full or the store is overloaded. The compaction is aborted without data loss.
     GiveUp(String),
     /// The disk failed.
     Failed(DatabaseError),
@@ -44,7 +45,7 @@ impl From<DatabaseError> for Obstacle {
     fn from(error: DatabaseError) -> Self {
         match error {
             DatabaseError::Io(error) if is_full(&error) => {
-                Self::GiveUp("there was no room left on the disk".into())
+                Self::GiveUp("no space left on the disk".into())
             }
             error => Self::Failed(error),
         }
@@ -58,15 +59,15 @@ impl From<io::Error> for Obstacle {
 }
 
 impl Compactor {
-    /// When the next step may be made.
+    /// Returns the earliest time at which the next step may run.
     pub(super) fn due(&self) -> Instant {
         match self {
             Self::Checkpoint(_, due) | Self::Copy(_, due) => *due,
         }
     }
 
-    /// Begins, or makes one more step. Nothing is returned once all is done, or it had to break
-    /// off, which is no failure of the store.
+    /// Starts a compaction or runs its next step. Returns `None` when the compaction has finished
+    /// or was aborted. An aborted compaction does not stop the store.
     pub(super) fn go_on(before: Option<Self>, store: &Inner) -> Result<Option<Self>, StoreError> {
         let outcome = match before {
             None => {
@@ -79,7 +80,7 @@ impl Compactor {
                 Err(TryRecvError::Empty) => {
                     Ok(Some(Self::Checkpoint(checkpoint, clock::now() + LOOK_EVERY)))
                 }
-                Err(TryRecvError::Closed) => Err(Obstacle::GiveUp("the writer ended".into())),
+                Err(TryRecvError::Closed) => Err(Obstacle::GiveUp("the writer thread has exited".into())),
             },
             Some(Self::Copy(copy, _)) if copy.is_complete() => Self::finish(copy, store),
             Some(Self::Copy(copy, _)) => Self::step(copy, store).map(Some),
@@ -97,7 +98,7 @@ impl Compactor {
         let name = shard_name(index);
         let needed = store.disk.used(&name)?;
         is_room(store.disk.room(), needed, store.reserve.size()).map_err(|why| {
-            Obstacle::GiveUp(format!("there is no room for a copy of store/{name}: {why}"))
+            Obstacle::GiveUp(format!("not enough disk space to copy store/{name}: {why}"))
         })?;
         Ok(Self::Copy(Copy::begin(&*store.disk, index)?, clock::now()))
     }
@@ -121,7 +122,7 @@ impl Compactor {
         }
     }
 
-    /// Puts the new file in the place of the old one, and begins with the next.
+    /// Replaces the old shard file with the new one, and starts compacting the next shard.
     fn finish(copy: Copy, store: &Inner) -> Result<Option<Self>, Obstacle> {
         let index = copy.index();
         let name = shard_name(index);
@@ -139,7 +140,8 @@ impl Compactor {
         }
     }
 
-    /// Takes in a memtable that was just brought into the database, where it says.
+    /// Applies a memtable that has just been flushed to the new shard file too. `targets` tells
+    /// where each shard stored its records.
     pub(super) fn take_in(
         self,
         store: &Inner,
@@ -149,7 +151,7 @@ impl Compactor {
         self.beside(store, |copy| copy.take_in(memtable, brought[copy.index()]))
     }
 
-    /// Takes in what was just merged into the table of file `index`.
+    /// Applies records that have just been merged into shard `index` to the new shard file too.
     pub(super) fn take_in_merged(
         self,
         store: &Inner,
@@ -166,7 +168,8 @@ impl Compactor {
     ) -> Result<Option<Self>, StoreError> {
         let (mut copy, due) = match self {
             Self::Copy(copy, due) => (copy, due),
-            // Most likely that is what is waited for.
+            // This is probably the checkpoint that the compaction is waiting for, so poll
+            // immediately.
             Self::Checkpoint(done, _) => return Ok(Some(Self::Checkpoint(done, clock::now()))),
         };
         match take_in(&mut copy).map_err(Obstacle::from) {
@@ -180,18 +183,19 @@ impl Compactor {
         }
     }
 
-    /// Breaks off, for the store closes.
+    /// Aborts the compaction because the store is closing.
     pub(super) fn break_off(self, store: &Inner) {
         if let Self::Copy(copy, _) = self {
-            let _ = copy.abandon(&*store.disk); // else it is removed at the next start
+            let _ = copy.abandon(&*store.disk); // on failure, the file is removed at the next startup
         }
         ended(store, "the node was stopped".into());
     }
 }
 
-/// No more is to be done, and why if it is not done.
+/// Marks the compaction as ended. `error` is empty on success, and otherwise explains why it was
+/// aborted.
 fn ended(store: &Inner, error: String) {
-    // Under the lock: one that is asked for now begins anew.
+    // Hold the lock so that a concurrent request starts a new compaction.
     let mut checkpoint = lock(&store.checkpoint);
     checkpoint.compact = false;
     store.compaction.send_modify(|compaction| {
@@ -203,7 +207,8 @@ fn ended(store: &Inner, error: String) {
     });
 }
 
-/// Whether `needed` bytes more may be taken, with `kept` left for the log and checkpoints.
+/// Checks that the disk has `needed` bytes free in addition to the `headroom` required by the log
+/// and checkpoints. Succeeds if the free space is unknown.
 fn is_room(room: Room, needed: u64, kept: u64) -> Result<(), String> {
     const MIB: u64 = 1024 * 1024;
     let needed = needed.saturating_add(kept);
@@ -211,7 +216,7 @@ fn is_room(room: Room, needed: u64, kept: u64) -> Result<(), String> {
         return Ok(());
     }
     let (needed, free) = (needed.div_ceil(MIB), room.free_bytes / MIB);
-    Err(format!("it takes {needed} MiB with what is kept for the log, and {free} MiB are free"))
+    Err(format!("{needed} MiB required, including headroom for the WAL, but only {free} MiB free"))
 }
 
 #[cfg(test)]
@@ -223,7 +228,7 @@ mod tests {
         let room = |free_bytes| Room { total_bytes: 1 << 40, free_bytes, ..Room::default() };
         assert_eq!(is_room(room(300), 200, 100), Ok(()));
         let why = is_room(room(299), 200, 100).unwrap_err();
-        assert_eq!(why, "it takes 1 MiB with what is kept for the log, and 0 MiB are free");
+        assert_eq!(why, "1 MiB required, including headroom for the WAL, but only 0 MiB free");
         assert_eq!(is_room(Room::default(), 200, 100), Ok(()));
     }
 }

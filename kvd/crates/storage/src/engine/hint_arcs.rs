@@ -13,32 +13,33 @@ use kvd_core::id::Uid;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
-/// Arcs of all nodes together that are counted, at most: 3 MiB. A node for which one more is
-/// needed is not counted by arc until nothing is kept for it any more.
+/// The maximum number of arcs tracked across all target nodes, which takes about 3 MiB. A target
+/// that would exceed the limit is not counted by arc until all of its hints are gone.
 const ARCS_MAX: usize = 64 * 1024;
 
-/// Counts by node and arc.
+/// Hint counts by target node and arc.
 #[derive(Clone, Default, Debug)]
 pub(super) struct Arcs {
     counted: BTreeMap<Uid, BTreeMap<u16, Kept>>,
-    /// How many arcs that is.
+    /// The total number of arcs in `counted`.
     len: usize,
-    /// Nodes with more arcs than there is room for.
+    /// The target nodes that are not counted by arc because they exceeded [`ARCS_MAX`].
     crowded: BTreeSet<Uid>,
     progress: Progress,
 }
 
-/// How far what was there at the start is counted.
+/// The progress of the scan that counts the hints that existed at startup.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 enum Progress {
-    /// All that is kept for nodes before this one, and for this one through this hint, if any.
+    /// The scan has counted all hints for earlier target nodes, and the hints for this target up to
+    /// and including this key.
     Through(Uid, Bytes),
-    /// To the end.
+    /// The scan is complete.
     #[default]
     Done,
 }
 
-/// One hint more, one less, or one of another size.
+/// The addition, removal or resizing of one hint.
 #[derive(Clone, Debug)]
 pub(super) struct Change {
     pub(super) hint_key: Bytes,
@@ -48,16 +49,18 @@ pub(super) struct Change {
 }
 
 impl Arcs {
-    /// To begin with, when `totals` are kept from earlier.
+    /// Creates empty counts, and schedules a scan if `totals` shows that hints already exist.
     pub(super) fn of(totals: &BTreeMap<Uid, HintTotals>) -> Self {
         let some = totals.values().any(|totals| totals.keys > 0);
         let progress = some.then(|| Progress::before(totals, Bound::Unbounded));
         Self { progress: progress.unwrap_or_default(), ..Self::default() }
     }
 
-    /// Takes in a change that is in the store now. One beyond what is counted will be found there.
+    /// Applies a committed change to the counts. A change beyond the scan position is skipped,
+    /// because the scan will count that hint.
     pub(super) fn change(&mut self, change: &Change) {
-        // Hints of a node that comes later begin with its uid, which is greater.
+        // Hint keys begin with the target's UID, so the hints of later targets also compare
+        // greater.
         let beyond = |through: &Bytes| change.hint_key > *through;
         if matches!(&self.progress, Progress::Through(_, through) if beyond(through)) {
             return;
@@ -85,7 +88,7 @@ impl Arcs {
             self.len += 1;
             arcs.insert(arc, Kept { since_ms: change.now_ms, ..Kept::default() });
         }
-        let kept = arcs.get_mut(&arc).expect("it is there or was made just now");
+        let kept = arcs.get_mut(&arc).expect("the arc exists or was just inserted");
         kept.keys = kept.keys.saturating_add_signed(change.keys);
         kept.bytes = kept.bytes.saturating_add_signed(change.bytes);
         if kept.keys == 0 {
@@ -94,8 +97,8 @@ impl Arcs {
         }
     }
 
-    /// What there was at the start is counted next for this node, and from after this hint on.
-    /// `None`: all is.
+    /// Returns the target node and the hint key after which the startup scan resumes, or `None` if
+    /// the scan is complete.
     pub(super) fn next(&self) -> Option<(Uid, Bytes)> {
         match &self.progress {
             Progress::Through(target, through) => Some((*target, through.clone())),
@@ -103,7 +106,8 @@ impl Arcs {
         }
     }
 
-    /// Counts what was `found` next of the hints for `target`. Whether there are more.
+    /// Counts the next chunk of hints for `target`. Returns whether the scan has more hints to
+    /// count.
     pub(super) fn count(
         &mut self,
         target: Uid,
@@ -114,7 +118,7 @@ impl Arcs {
             self.add(&Change {
                 keys: 1,
                 bytes: (hint_key.len() + record::length(hint_key, value)) as i64,
-                // When it was kept is not stored with it: not before there was any for its node.
+                // Hints have no timestamp, so use the target's `since_ms` as a lower bound.
                 now_ms: totals.get(&target).map_or(0, |totals| totals.since_ms),
                 hint_key: hint_key.clone(),
             });
@@ -126,7 +130,8 @@ impl Arcs {
         self.progress != Progress::Done
     }
 
-    /// How much is kept by node and arc; nothing before all is counted.
+    /// Returns the hint counts by target node and arc. The result is empty until the startup scan
+    /// is complete.
     pub(super) fn counted(&self) -> BTreeMap<Uid, BTreeMap<u16, Kept>> {
         match self.progress {
             Progress::Done => self.counted.clone(),
@@ -134,7 +139,7 @@ impl Arcs {
         }
     }
 
-    /// Forgets the nodes for which nothing is kept any more.
+    /// Removes the counts of target nodes that no longer have any hints.
     pub(super) fn keep_only(&mut self, totals: &BTreeMap<Uid, HintTotals>) {
         let some = |target: &Uid| totals.get(target).is_some_and(|totals| totals.keys > 0);
         self.crowded.retain(some);
@@ -144,7 +149,8 @@ impl Arcs {
 }
 
 impl Progress {
-    /// Before the first hint of the first node there is in `after`.
+    /// Returns the scan position just before the hints of the first target node in the range that
+    /// starts at `after`.
     fn before(totals: &BTreeMap<Uid, HintTotals>, after: Bound<Uid>) -> Self {
         let next = totals.range((after, Bound::Unbounded)).next();
         next.map_or(Self::Done, |(target, _)| {

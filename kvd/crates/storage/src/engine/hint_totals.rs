@@ -8,31 +8,32 @@ use kvd_core::id::Uid;
 use proto_base::token::Token;
 use std::collections::BTreeMap;
 
-/// Facts under this name say how much is kept for a node.
+/// The name prefix of the node metadata entries that store the hint totals of each target node.
 const FACT: &str = "hints/";
 
-/// What is kept for one node.
+/// Totals of the hints stored for one target node.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct HintTotals {
-    /// Keys.
+    /// The number of keys that have a hint.
     pub keys: u64,
-    /// Bytes of keys and objects.
+    /// The total size of the hints' keys and objects, in bytes.
     pub bytes: u64,
-    /// Since when there has been any, Unix milliseconds: no hint for the node is older.
+    /// The time since which the target has continuously had hints, in Unix milliseconds. No hint
+    /// for the target is older.
     pub since_ms: u64,
-    /// There was no room for another, or some were given up: what is missing there is not all known
-    /// here, and must be found by comparing.
+    /// Whether a hint was rejected for lack of space or discarded. If so, the hints do not cover
+    /// every write that the target missed, and anti-entropy must find the rest.
     pub overflowed: bool,
 }
 
 impl HintTotals {
-    /// Whether there is nothing to say.
+    /// Returns whether the target has no hints and no recorded overflow.
     pub fn is_nothing(&self) -> bool {
         self.keys == 0 && !self.overflowed
     }
 }
 
-/// The name and value of the fact that keeps `totals`.
+/// Returns the name and value of the node metadata entry that stores `totals`.
 pub(super) fn fact_of(target: Uid, totals: HintTotals) -> (String, Bytes) {
     let mut value = Vec::new();
     if !totals.is_nothing() {
@@ -55,7 +56,8 @@ fn parse_fact(name: &str, mut value: &[u8]) -> Option<(Uid, HintTotals)> {
     Some((Uid(target), totals))
 }
 
-/// What was kept when the store was closed, `newer` facts included.
+/// Loads the hint totals from the database, and overrides them with the entries in the `newer`
+/// memtable replayed from the log.
 pub(super) fn load(
     shards: &Shards,
     newer: &Memtable,
@@ -66,12 +68,12 @@ pub(super) fn load(
     Ok(facts.iter().filter_map(|(name, value)| parse_fact(name, value)).collect())
 }
 
-/// Where the hint for `target` of a stored key is kept.
+/// Returns the key under which the hint for `target` and `stored_key` is stored.
 pub(super) fn hint_key(target: Uid, stored_key: &[u8]) -> Bytes {
     [&target.to_bytes()[..], stored_key].concat().into()
 }
 
-/// For whom a hint is kept, and where on the ring its key is.
+/// Returns the target node and the token encoded in a hint key.
 pub(super) fn parse_hint_key(hint_key: &[u8]) -> Option<(Uid, Token)> {
     let (target, stored_key) = hint_key.split_at_checked(UID_BYTES)?;
     let (token, ..) = record::parse_key(stored_key)?;

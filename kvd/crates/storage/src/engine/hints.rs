@@ -22,13 +22,14 @@ use std::ops::Bound;
 use std::time::Instant;
 use tokio::sync::oneshot;
 
-/// Hints that were there before the start are counted so many at a time. Writes wait that long.
+/// The number of hints that the startup scan counts in one step. Writes are blocked during a step.
 const COUNTED_AT_ONCE: usize = 256;
 
 impl Store {
-    /// Keeps `object` for `target`, joined with what is kept of the key for it already. The result
-    /// comes when it is on disk; [`StoreError::HintsFull`] if there is no room for it, which is then
-    /// remembered.
+    /// Stores `object` as a hint for `target`, merging it with any existing hint for the key.
+    ///
+    /// Completes when the hint is durable. Fails with [`StoreError::HintsFull`] and records an
+    /// overflow if the target's hint storage is full.
     pub fn keep_hint(&self, target: Uid, key: Key, object: Object, now_ms: u64) -> Answer<()> {
         let (synced, when_synced) = oneshot::channel();
         let bytes = object.encoded_len();
@@ -36,22 +37,22 @@ impl Store {
         when_synced
     }
 
-    /// `target` has what is kept of a key for it: drops it, unless it has changed from `digest`
-    /// meanwhile. Without a digest it is dropped whatever it is.
+    /// Drops the hint for `target` and `key` after delivery, unless the hint no longer matches
+    /// `digest`. Without a digest, the hint is dropped unconditionally.
     pub fn drop_hint(&self, target: Uid, key: Key, digest: Option<Digest>) -> Answer<()> {
         let (synced, when_synced) = oneshot::channel();
         self.inner.submit(Job::DropHint { target, key, digest, synced }, 0);
         when_synced
     }
 
-    /// Everything that was missing at `target` has been found by comparing: forgets that there was
-    /// no room for a hint.
+    /// Clears the overflow flag of `target`. Call this after anti-entropy has repaired everything
+    /// that the target missed.
     pub fn forget_overflow(&self, target: Uid) -> Answer<()> {
         self.overflow(target, false)
     }
 
-    /// Hints for `target` are about to be given up, though it does not have them: remembers that more
-    /// is missing there than is kept.
+    /// Sets the overflow flag of `target`. Call this before discarding undelivered hints, to record
+    /// that the remaining hints are incomplete.
     pub fn note_overflow(&self, target: Uid) -> Answer<()> {
         self.overflow(target, true)
     }
@@ -62,7 +63,7 @@ impl Store {
         when_synced
     }
 
-    /// What is kept of a key for `target`.
+    /// Returns the hint stored for `target` and `key`, unless it is absent or corrupt.
     pub fn hint(&self, target: Uid, key: &Key) -> Result<Option<Object>, StoreError> {
         self.inner.working()?;
         let stored_key = hint_key(target, &record::stored_key(key));
@@ -73,8 +74,9 @@ impl Store {
             .filter(|it| !it.is_partial()))
     }
 
-    /// A page of what is kept for `target`, in key order, after `after` (nothing: from the first):
-    /// up to `limit` keys. Empty: that was all. A damaged one is partial: it can only be dropped.
+    /// Returns up to `limit` hints for `target` in key order, starting after `after` or at the
+    /// first hint. An empty page marks the end. A corrupt hint is returned as a partial object,
+    /// which can only be dropped.
     pub fn hints(
         &self,
         target: Uid,
@@ -102,33 +104,34 @@ impl Store {
                 })
                 .collect();
             match next {
-                // All of it is gone, and there is more.
+                // Every hint in this chunk has been removed, so continue with the next chunk.
                 Some(next) if page.is_empty() => start = next,
                 _ => return Ok(page),
             }
         }
     }
 
-    /// When a hint for `target` was last not kept, or given up: at the latest when the store was
-    /// opened.
+    /// Returns when a hint for `target` was last rejected or discarded. Returns the time at which
+    /// the store was opened if that has not happened since.
     pub fn overflowed_at(&self, target: Uid) -> Instant {
         lock(&self.inner.overflows).get(&target).copied().unwrap_or(self.inner.opened)
     }
 
-    /// How much is kept, for whom.
+    /// Returns the hint totals of each target node.
     pub fn hint_totals(&self) -> BTreeMap<Uid, HintTotals> {
         lock(&self.inner.hints).clone()
     }
 
-    /// Counts some more of the hints that were there at the start; whether there are more.
+    /// Counts the next page of the hints that existed at startup. The result tells whether more
+    /// pages remain.
     pub fn count_hints(&self) -> Answer<bool> {
         let (done, when_done) = oneshot::channel();
         self.inner.submit(Job::CountHints { done }, 0);
         when_done
     }
 
-    /// How much is kept for whom, and in which arcs of the ring. A node for which something is kept
-    /// that is not counted by arc yet has no arcs.
+    /// Returns the hint totals of each target node, and its hint counts by arc of the ring. A
+    /// target whose hints have not been counted by arc yet has no arcs.
     pub fn hint_arcs(&self) -> (BTreeMap<Uid, HintTotals>, BTreeMap<Uid, BTreeMap<u16, Kept>>) {
         let totals = lock(&self.inner.hints);
         let counted = lock(&self.inner.arcs).counted();
@@ -137,8 +140,9 @@ impl Store {
 }
 
 impl Inner {
-    /// Counts a page more of the hints that were there at the start; whether there are more. Called by
-    /// the writer between two groups: nothing changes meanwhile.
+    /// Counts the next page of the hints that existed at startup, and returns whether more pages
+    /// remain. The writer calls this between commit groups, so the hints cannot change
+    /// concurrently.
     pub(super) fn count_page(&self) -> Result<bool, StoreError> {
         let Some((target, through)) = lock(&self.arcs).next() else { return Ok(false) };
         let after = [&through[..], &[0]].concat();
@@ -148,7 +152,8 @@ impl Inner {
         Ok(lock(&self.arcs).count(target, found, &totals))
     }
 
-    /// What is kept for `target` from a key on, up to about `limit` records, as the database has them.
+    /// Scans up to about `limit` hints for `target`, beginning at the key `start`. Large hints are
+    /// returned as pointer records.
     pub(super) fn scan_hints(
         &self,
         target: Uid,

@@ -1,4 +1,4 @@
-//! What the writer is asked to do, and what whoever asks is told.
+//! The jobs that the writer thread executes, and the results that it returns to callers.
 
 use crate::error::StoreError;
 use crate::record::{self, Place};
@@ -12,10 +12,12 @@ use kvd_core::version::object::{Action, Coordinated, Intent, Object, Outline, Ra
 use kvd_core::version::vector::{Actor, Dot};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
-/// Writes waiting for the writer, at most. One more is refused as overload.
+/// The maximum number of writes in the writer's queue. Further writes fail with
+/// [`StoreError::Overloaded`].
 pub(super) const QUEUE_WRITES_MAX: usize = 4096;
 
-/// Kibibytes of objects waiting for the writer, at most. Beyond it writes are refused as overload.
+/// The maximum total size of the objects in the writer's queue, in KiB. Further writes fail with
+/// [`StoreError::Overloaded`].
 pub(super) const QUEUE_KIB_MAX: usize = 128 * 1024;
 
 /// A client write, merged into the coordinator's copy and ready to be sent, though not synced yet.
@@ -23,17 +25,18 @@ pub(super) const QUEUE_KIB_MAX: usize = 128 * 1024;
 pub struct Prepared {
     /// The encoded object, for the other replicas.
     pub encoded: Bytes,
-    /// Its encoded outline, if that is enough for a replica that is up to date.
+    /// The encoded outline of the object, if that is sufficient for an up-to-date replica.
     pub outline: Option<Bytes>,
-    /// Live values it holds.
+    /// The number of live values in the object.
     pub siblings: u32,
-    /// The write's name.
+    /// The dot that identifies the write.
     pub dot: Dot,
-    /// The rank of a newer write, if that stays: where the newest wins.
+    /// In a last-write-wins keyspace, the rank of a newer write that takes precedence over this
+    /// one.
     pub outranked_by: Option<Rank>,
-    /// Of an addition: the sum, as far as this replica knows.
+    /// For an increment, the resulting counter value as known to this replica.
     pub sum: Option<i64>,
-    /// The context for the reply.
+    /// The causal context to return to the client.
     pub context: Seen,
 }
 
@@ -54,28 +57,30 @@ impl Prepared {
     }
 }
 
-/// What became of one write of many.
+/// The outcome of one write in a batch.
 pub type Made = Result<Prepared, StoreError>;
 
-/// What comes of asking a replica of a register: what it held before, or why it did nothing.
+/// The outcome of a Paxos request to a replica: the previous state of the register, or the reason
+/// for the rejection.
 pub type Decided = Result<Register, Refused>;
 
-/// Comes when the store has got so far.
+/// Receives the result of an asynchronous store operation.
 pub type Answer<T> = oneshot::Receiver<Result<T, StoreError>>;
 
 pub(super) type Synced = oneshot::Sender<Result<(), StoreError>>;
 
-/// A job and the room it takes in the queue.
+/// A queued job, with the permit for its share of the queue's memory limit.
 pub(super) type Queued = (Job, OwnedSemaphorePermit);
 
-/// A record that is to lie elsewhere.
+/// A live record that garbage collection wants to rewrite to a new location in the log.
 #[derive(Clone)]
 pub(super) struct Moved {
     pub(super) space: Space,
     pub(super) key: Bytes,
     pub(super) place: Place,
     pub(super) record: Bytes,
-    /// How many memtables the database had got when it had this place. `None`: the pointer may be amended.
+    /// The store's flush count when the database was seen to point to this location. `None` if the
+    /// pointer may be amended.
     pub(super) as_of: Option<u64>,
 }
 
@@ -83,14 +88,15 @@ pub(super) enum Job {
     Coordinate {
         key: Key,
         intent: Intent,
-        /// This node is no replica of the key and keeps the write as a hint for this one, which is.
+        /// The primary replica for which the write is stored as a hint, if this node coordinates it
+        /// as a fallback.
         stand_in_for: Option<Uid>,
         now_ms: u64,
         fresh_actor: Actor,
         prepared: oneshot::Sender<Result<Prepared, StoreError>>,
         synced: Synced,
     },
-    /// The same of many keys that this node is a replica of.
+    /// Coordinates a batch of writes. This node must be a replica of every key.
     CoordinateAll {
         writes: Vec<(Key, Intent, Actor)>,
         now_ms: u64,
@@ -108,7 +114,7 @@ pub(super) enum Job {
         merged: oneshot::Sender<Result<bool, StoreError>>,
         synced: Synced,
     },
-    /// A replica of a register is asked to promise or take something.
+    /// Applies a Paxos prepare or accept request to this node's replica of a register.
     Decide {
         key: Key,
         ask: Ask,
@@ -146,7 +152,7 @@ pub(super) enum Job {
     },
     Overflow {
         target: Uid,
-        /// Whether more is missing there than is kept.
+        /// Whether the target has missed writes that its hints do not cover.
         overflowed: bool,
         synced: Synced,
     },
@@ -155,7 +161,7 @@ pub(super) enum Job {
         value: Vec<u8>,
         synced: Synced,
     },
-    /// Writes these again, each if it still lies where it was.
+    /// Rewrites each of these records, unless it has been overwritten or removed since it was read.
     Move {
         moved: Vec<Moved>,
         done: Synced,
@@ -176,7 +182,7 @@ impl Job {
     pub(super) fn refuse(self, error: StoreError) {
         match self {
             Self::Coordinate { prepared, synced, .. } => {
-                let _ = prepared.send(Err(error.clone())); // the caller may have left
+                let _ = prepared.send(Err(error.clone())); // the caller may have stopped waiting
                 let _ = synced.send(Err(error));
             }
             Self::CoordinateAll { prepared, synced, .. } => {
@@ -211,9 +217,9 @@ impl Job {
     }
 }
 
-/// Tells all of them the same.
+/// Sends the same outcome to every caller.
 pub(super) fn answer_all(callers: Vec<Synced>, outcome: &Result<(), StoreError>) {
     for caller in callers {
-        let _ = caller.send(outcome.clone()); // the caller may have left
+        let _ = caller.send(outcome.clone()); // the caller may have stopped waiting
     }
 }

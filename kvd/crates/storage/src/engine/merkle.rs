@@ -10,36 +10,38 @@ use kvd_core::id::KeyspaceId;
 use kvd_core::key::Key;
 use kvd_core::repair::merkle::{self, Digest, Span};
 
-/// Digests of a page, at most.
+/// The maximum number of digests in one page.
 const DIGESTS_MAX: usize = 4096;
 
-/// A page of one leaf's records, digested.
+/// A page of the record digests in one Merkle leaf.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Digests {
     /// Each key and its digest, in key order.
     pub records: Vec<(Bytes, Digest)>,
-    /// There are more, after the last.
+    /// Whether the leaf has more records after the last one in this page.
     pub more: bool,
 }
 
-/// What there is of a key.
+/// The state of a key's record, as relevant to tombstone collection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Left {
-    /// No record.
+    /// The key has no record.
     Nothing,
-    /// A whole record in which nothing is live any more.
+    /// The record is intact and has no live value.
     Tombstone(Digest),
-    /// A live value, or a record that is damaged or partial.
+    /// The record has a live value, or is corrupt or partial.
     More,
 }
 
 impl Store {
-    /// The sums of `spans`, which ascend and do not overlap, of a keyspace's tree as the last
-    /// checkpoint left it: ask for one before comparing.
+    /// Returns the Merkle hash of each of `spans` in a keyspace's tree. The spans must be ascending
+    /// and must not overlap.
+    ///
+    /// The tree reflects the last checkpoint, so request a checkpoint before comparing hashes.
     pub fn sums(&self, keyspace: KeyspaceId, spans: &[Span]) -> Result<Vec<u128>, StoreError> {
         self.inner.working()?;
         let mut sums = Vec::with_capacity(spans.len());
-        // What lies side by side is one walk.
+        // Read adjacent spans with a single range scan.
         for run in spans.chunk_by(|span, next| span.end() == next.first) {
             let (Some(first), Some(last)) = (run.first(), run.last()) else { continue };
             let whole = Span { first: first.first, leaves: last.end() - first.first };
@@ -50,9 +52,10 @@ impl Store {
         Ok(sums)
     }
 
-    /// The digests of a keyspace's records in a leaf, as they are now, after one key (nothing: from the
-    /// first) through another (nothing: to the last). A damaged record has that of a partial copy that
-    /// holds nothing.
+    /// Returns a page of the current digests of a keyspace's records in one Merkle leaf.
+    ///
+    /// `after` is an optional exclusive lower bound, and `through` is an optional inclusive upper
+    /// bound. A corrupt record has the digest of an empty partial copy.
     pub fn digests(
         &self,
         keyspace: KeyspaceId,
@@ -94,8 +97,8 @@ impl Store {
         }
     }
 
-    /// Rebuilds leaves of a keyspace's tree from the records, because they are believed wrong;
-    /// returns how many were.
+    /// Rebuilds the given leaves of a keyspace's Merkle tree from the records. Returns the number
+    /// of leaves that were wrong.
     pub fn set_leaves_right(
         &self,
         keyspace: KeyspaceId,
@@ -106,8 +109,8 @@ impl Store {
         done.map_err(|error| self.inner.stop(&error))
     }
 
-    /// Keys that are tombstones, as the last checkpoint left them, after `after` (nothing: from the
-    /// first): up to `limit`. Empty: that was all.
+    /// Returns up to `limit` keys that were tombstones at the last checkpoint, starting after
+    /// `after` or at the first key. An empty page marks the end.
     pub fn tombstones(&self, after: Option<&Key>, limit: usize) -> Result<Vec<Key>, StoreError> {
         self.inner.working()?;
         let start =
@@ -121,12 +124,13 @@ impl Store {
         Ok(found.iter().filter_map(key).collect())
     }
 
-    /// Keys of which nothing is live any more at `now_ms` since their values' time was over, as the last
-    /// checkpoint left them, each with when that was: in that order, after `after`, up to `limit`. Empty: that
-    /// was all.
+    /// Returns up to `limit` keys whose values have all expired by `now_ms`, each with its expiry
+    /// time. The keys are ordered by expiry time and start after `after`. An empty page marks the
+    /// end.
     ///
-    /// A key may have been overwritten or deleted since that checkpoint, so these are only candidates.
-    /// Base any decision on [`Store::expiry`] or [`Store::left`].
+    /// The result reflects the last checkpoint. A key may have been overwritten or deleted since
+    /// then, so these are only candidates. Base any decision on [`Store::expiry`] or
+    /// [`Store::record_state`].
     pub fn ended(
         &self,
         after: Option<&(u64, Key)>,
@@ -136,7 +140,8 @@ impl Store {
         self.ended_from(0, after, now_ms, limit)
     }
 
-    /// The same of those that end at `from_ms` or later.
+    /// Returns the same keys as [`Store::expired_keys`], but only those that expire at or after
+    /// `from_ms`.
     pub fn ended_from(
         &self,
         from_ms: u64,
@@ -156,20 +161,23 @@ impl Store {
         Ok(found.iter().filter_map(key).collect())
     }
 
-    /// What this node has of a key at `now_ms`, as far as removing it goes. No value is read.
+    /// Returns the state of a key's record at `now_ms`, which determines whether it can be
+    /// collected. Does not read any value.
     pub fn left(&self, key: &Key, now_ms: u64) -> Result<Left, StoreError> {
         let Some(derived) = self.derived(key)? else { return Ok(Left::Nothing) };
         Ok(if derived.is_over(now_ms) { Left::Tombstone(derived.digest) } else { Left::More })
     }
 
-    /// When the current record of a key expires, and its digest. `None` unless every sibling is a value
-    /// with an expiry: a tombstone does not expire, and may be much newer than the values beside it.
+    /// Returns the expiry time and digest of a key's current record. Returns `None` unless every
+    /// sibling is a value with an expiry, because a tombstone does not expire and may be much newer
+    /// than its sibling values.
     pub fn expiry(&self, key: &Key) -> Result<Option<(u64, Digest)>, StoreError> {
         let derived = self.derived(key)?.filter(|derived| !derived.has_tombstone);
         Ok(derived.and_then(|derived| Some((derived.ends_ms?, derived.digest))))
     }
 
-    /// The [horizon](kvd_core::version::object::Outline::horizon_ms) of a key's current record, and its digest.
+    /// Returns the [horizon](kvd_core::version::object::Outline::horizon_ms) and digest of a key's
+    /// current record.
     pub fn horizon(&self, key: &Key) -> Result<Option<(u64, Digest)>, StoreError> {
         Ok(self.derived(key)?.map(|derived| (derived.horizon_ms, derived.digest)))
     }
@@ -182,7 +190,7 @@ impl Store {
         Ok(stored.map(|stored| record::derive(&stored_key, &stored)))
     }
 
-    /// Tombstones kept, as the last checkpoint left them.
+    /// Returns the number of stored tombstones as of the last checkpoint.
     pub fn tombstone_count(&self) -> Result<u64, StoreError> {
         self.inner.working()?;
         self.inner.shards.tombstone_count().map_err(|error| self.inner.stop(&error))

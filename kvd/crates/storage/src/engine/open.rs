@@ -1,5 +1,5 @@
-//! Opening a store: whose files they are, what the log still has to bring in, and the threads that
-//! work from then on.
+//! Opens a store: verifies that its files belong to this node, replays the log and starts the
+//! background threads.
 
 use super::ballots::{Ballots, FACT_BALLOTS};
 use super::hint_arcs::Arcs;
@@ -30,26 +30,29 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, watch};
 
-/// Records that are shown as damaged at once.
+/// The maximum number of records marked as corrupt in one checkpoint after a log segment is lost.
 const SHOWN_AT_ONCE: usize = 10_000;
 
-/// When no segment was begun for so long, the room of spare ones is given back.
+/// The time without a segment rotation after which surplus spare segments are removed.
 const SPARES_KEPT_FOR: Duration = Duration::from_secs(30);
 
-/// Why a store cannot be opened.
+/// An error that prevents a store from being opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// The directory is not one it can use.
+    /// The data directory is unusable.
     #[error(transparent)]
     Directory(#[from] DirectoryError),
-    /// Its files cannot be used.
+    /// The contents of the store's files are unusable.
     #[error(
-        "the files in {0} cannot be opened: {1}; restore them from a backup, or remove the data directory and let this node join as a new one"
+        "failed to open the store files in {0}: {1}; restore them from a backup, or remove the \
+         data directory and rejoin the cluster as a new node"
     )]
     Files(String, String),
-    /// The operating system refuses to read or write them; that says nothing about what is in them.
+    /// The operating system failed to read or write the store's files. Their contents may be
+    /// intact.
     #[error(
-        "the files in {0} cannot be used now: {1}; see that its disk works, has room and can be written to, then start this node again: nothing was given up"
+        "I/O error on the store files in {0}: {1}; no data was discarded; check that the disk is \
+         healthy, writable and not full, then restart the node"
     )]
     Refused(String, String),
 }
@@ -64,7 +67,7 @@ impl OpenError {
             }
             ShardError::Refused(why) => Self::Refused(path.display().to_string(), why),
             ShardError::Misplaced(name) => {
-                let why = format!("{name} is the file of another part of the ring");
+                let why = format!("{name} belongs to a different token range");
                 Self::Files(path.display().to_string(), why)
             }
         }
@@ -85,8 +88,10 @@ impl OpenError {
 }
 
 impl Store {
-    /// Opens, or on the very first start makes, the files on `disk`, checks that they are of the
-    /// node of `directory`, begins a life of it, and replays the log.
+    /// Opens the store on `disk`, creating its files on the first start.
+    ///
+    /// Verifies that the files belong to the node that owns `directory`, writes a new boot ID, and
+    /// replays the log.
     pub fn open(
         directory: &mut Directory,
         disk: Arc<dyn Disk>,
@@ -118,24 +123,24 @@ impl Store {
         shards.begin_life(uid, life).map_err(in_words)?;
 
         let mut memtable = Memtable::default();
-        // Everything up to the least is in every file; of what is between, some files hold newer
-        // states, which the rest of the log brings back.
+        // Every shard has applied the log up to the minimum. Some shards may be further ahead, and
+        // replaying the rest of the log restores their newer states.
         let applied = signs.applied.iter().copied().min().unwrap_or(0);
         let unread = (applied, has_begun);
         let log = Log::open(Arc::clone(&disk), options.segment_bytes, unread, |place, entry| {
             memtable.insert(entry.stored(place).detached());
         });
         let (mut log, replayed) = log.map_err(refused)?;
-        directory.life_begun(life)?; // there is a log now
+        directory.life_begun(life)?; // the log now exists
         directory.recovered(log.recovered());
         if !replayed.damage.is_empty() {
-            directory.lost_data("the log is damaged")?; // before the log, which shows it, is given up
+            directory.lost_data("the WAL is corrupt")?; // persist this before the corrupt segment is recycled
         }
         let segments = Segments::new(Arc::clone(&disk));
         let gone = take_over(&shards, &mut log, &segments).map_err(in_words)?;
         if !gone.is_empty() {
-            directory.lost_data("a part of the log is gone")?;
-            shards.merge_all().map_err(in_words)?; // what is gone is looked for in the tables
+            directory.lost_data("a WAL segment is missing")?;
+            shards.merge_all().map_err(in_words)?; // the affected records are looked up in the tables
             show_gone(&shards, &gone, applied).map_err(in_words)?;
         }
         let log_bytes = log.ended().len() as u64 * options.segment_bytes;
@@ -151,7 +156,8 @@ impl Store {
         for damage in &replayed.damage {
             tracing::error!(
                 ?damage,
-                "the log is damaged: acknowledged writes are lost here and must come back from replicas"
+                "WAL corruption detected: acknowledged writes were lost on this node and must be \
+                 recovered from other replicas"
             );
         }
         let started =
@@ -180,9 +186,10 @@ impl Store {
         };
         let ceiling = ceiling.and_then(|bytes| bytes[..].try_into().ok());
         let ceiling = ceiling.map_or(Counter::default(), |c| Counter(u64::from_be_bytes(c)));
-        // What was read back is on the disk, in the log. It is served while it is brought into the database,
-        // also when it is nothing: a segment that is used again before its new name is on disk would else be
-        // read under the old one, and what it then holds taken for damage.
+        // The replayed entries are durable in the log, so they can be served while they are
+        // flushed. The flush is needed even if there are no entries. Otherwise a segment that is
+        // reused before its rename is durable could be read under its old name, and its new
+        // contents would be mistaken for corruption.
         let ended = Some(log.take_ended()).filter(|ended| !ended.is_empty());
         let frozen = ended.as_ref().map(|_| Arc::new(memtable));
         let (jobs, waiting) = mpsc::channel(QUEUE_WRITES_MAX);
@@ -237,16 +244,16 @@ impl Store {
     }
 }
 
-/// Whether so much was read back that it is to be in the database before anything is served: more than a node can
-/// leave that is killed, unless that happens again and again.
+/// Returns whether the replayed data is so large that it must be flushed before the store serves
+/// requests. A single crash cannot leave that much, but repeated crashes can.
 fn is_much((log_bytes, memtable_bytes): (u64, usize), options: &StoreOptions) -> bool {
     let memtable_max = 2 * options.write_buffer_bytes;
     memtable_bytes > memtable_max
         || log_bytes > (2 * memtable_max * LOG_BYTES_PER_MEMTABLE_BYTE) as u64
 }
 
-/// Takes over the log's segments: those in which nothing lies any more are used again. Returns those
-/// in which something should lie, and which are not there.
+/// Registers the log segments that contain live records and recycles the others. Returns the
+/// segments that the database references but that are missing.
 fn take_over(
     shards: &Shards,
     log: &mut Log,
@@ -270,8 +277,8 @@ fn take_over(
     Ok(lying.into_keys().collect())
 }
 
-/// Whatever lay in parts of the log that are gone is damaged in the database from now on: it is unlike every whole
-/// copy, and comes back from the others'.
+/// Marks every record that was stored in a missing segment as corrupt in the database. Its digest
+/// then differs from that of every intact copy, so it is recovered from other replicas.
 fn show_gone(shards: &Shards, gone: &BTreeSet<u64>, applied: u64) -> Result<(), DatabaseError> {
     for (space, index) in shards::all_tables() {
         let mut after = Bytes::new();
@@ -290,7 +297,8 @@ fn show_gone(shards: &Shards, gone: &BTreeSet<u64>, applied: u64) -> Result<(), 
     Ok(())
 }
 
-/// Makes up for spare segments that were taken. Not on a full disk: what is left there is for what cannot wait.
+/// Replaces spare segments that have been used. Does nothing on a full disk, where the remaining
+/// space is needed for writes that cannot wait.
 fn replenish(store: &Weak<Inner>, spares: &Spares) -> io::Result<()> {
     let has_room = || store.upgrade().is_some_and(|store| store.reserve.is_whole());
     let prepare = || if has_room() { spares.prepare() } else { Ok(()) };
@@ -298,14 +306,15 @@ fn replenish(store: &Weak<Inner>, spares: &Spares) -> io::Result<()> {
     if spares.are_enough() {
         return Ok(());
     }
-    // Two at once would take all the margin that the reserve leaves.
+    // Creating two segments at once could use up the reserve's whole safety margin.
     if let Some(store) = store.upgrade() {
         store.reserve.ensure_room_for_log(store.options.segment_bytes)?;
     }
     prepare()
 }
 
-/// Has segments ready whenever the writer, which ends this by ending, has `taken` one; and fewer while it takes none.
+/// Runs the thread that maintains the spare segments. It replenishes the pool whenever the writer
+/// has `taken` a segment, trims the pool while the log is idle, and exits when the writer does.
 fn keep_ready(store: &Weak<Inner>, spares: &Spares, taken: &Receiver<()>) {
     let mut outcome = replenish(store, spares);
     while outcome.is_ok() {
@@ -322,5 +331,5 @@ fn keep_ready(store: &Weak<Inner>, spares: &Spares, taken: &Receiver<()>) {
 
 fn thread(name: &str, work: impl FnOnce() + Send + 'static) -> JoinHandle<()> {
     let named = std::thread::Builder::new().name(name.into());
-    named.spawn(work).expect("a thread can be started")
+    named.spawn(work).expect("failed to spawn a storage thread")
 }

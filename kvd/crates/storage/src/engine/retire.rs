@@ -13,12 +13,13 @@ use kvd_core::repair::merkle::Digest;
 use kvd_core::version::object::Object;
 use tokio::sync::oneshot;
 
-/// The number of keys that wait for retirement. A key that does not fit is noted again by its next write,
-/// and does not grow until then.
+/// The maximum number of keys waiting for actor retirement. A key that does not fit is added by its
+/// next write, and does not grow until then.
 const CANDIDATES_MAX: usize = 4096;
 
 impl Store {
-    /// Takes the keys that have been found to need a retirement since the last call.
+    /// Removes and returns the keys that have become candidates for actor retirement since the last
+    /// call.
     pub fn take_retirement_candidates(&self) -> Vec<Key> {
         std::mem::take(&mut *lock(&self.inner.retirable)).into_iter().collect()
     }
@@ -42,7 +43,7 @@ pub(super) fn note(store: &Inner, key: &Key, copy: &Object) {
     }
     let mut candidates = lock(&store.retirable);
     if candidates.len() < CANDIDATES_MAX && !candidates.contains(key) {
-        // A copy, because the key may share the memory of a large message.
+        // Copy the key, because it may share the buffer of a large message.
         candidates.extend(Key::new(key.keyspace(), Bytes::copy_from_slice(key.bytes())).ok());
     }
 }

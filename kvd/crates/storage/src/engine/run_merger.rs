@@ -8,30 +8,31 @@ use crate::error::StoreError;
 use crate::shards;
 use std::collections::VecDeque;
 
-/// What there is to be done, in order.
+/// One item in the merge queue.
 enum Step {
     Merge(shards::Merging),
-    /// All before it is merged: these were waiting for that.
+    /// Notifies these callers that all earlier merges in the queue are complete.
     Tell(Vec<Synced>),
 }
 
-/// Merges that are wanted or under way.
+/// The queue of pending and running merges.
 #[derive(Default)]
 pub(super) struct RunMerger(VecDeque<Step>);
 
 impl RunMerger {
-    /// Whether there is something to be done.
+    /// Returns whether any merge or notification is pending.
     pub(super) fn is_due(&self) -> bool {
         !self.0.is_empty()
     }
 
-    /// Has all runs there are merged, and then tells these.
+    /// Schedules a merge of all existing runs, followed by a notification of the `waiting` callers.
     pub(super) fn want_all(&mut self, store: &Inner, waiting: Vec<Synced>) {
         self.0.extend(store.shards.mergings().into_iter().map(Step::Merge));
         self.0.push_back(Step::Tell(waiting));
     }
 
-    /// Has runs merged that have become much, if nothing else is under way.
+    /// Schedules a merge for a shard whose runs have reached a merge threshold, unless the queue
+    /// already has work.
     pub(super) fn look(&mut self, store: &Inner) -> Result<(), StoreError> {
         if self.0.is_empty() {
             let next = store.shards.next_merging().map_err(|error| store.stop(&error))?;
@@ -40,7 +41,8 @@ impl RunMerger {
         Ok(())
     }
 
-    /// Merges one more piece, of so many records. A compaction under way takes part.
+    /// Runs one merge step and returns the number of records merged. The records are also applied
+    /// to any running compaction.
     pub(super) fn go_on(
         &mut self,
         store: &Inner,
@@ -68,7 +70,7 @@ impl RunMerger {
         Ok(records.len())
     }
 
-    /// Nothing more is merged.
+    /// Cancels all pending merges and sends `error` to the waiting callers.
     pub(super) fn break_off(self, error: &StoreError) {
         for step in self.0 {
             if let Step::Tell(waiting) = step {

@@ -1,5 +1,4 @@
-//! Walks over this node's records: a page of a keyspace after the other, and proofs of their
-//! checksums.
+//! Paged scans over this node's records, for reading a keyspace and for verifying checksums.
 
 use super::state::{Inner, PAGE_BYTES_MAX};
 use super::store::Store;
@@ -18,22 +17,23 @@ use proto_base::token::Token;
 use std::cmp;
 use std::ops::Bound;
 
-/// A page of records, proven.
+/// The result of verifying the checksums of one page of records.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Proven {
-    /// How many.
+    /// The number of records verified.
     pub records: u64,
-    /// Their bytes.
+    /// The total size of the verified records, in bytes.
     pub bytes: u64,
-    /// Stored keys of those that are damaged, or partial.
+    /// The stored keys of the records that are corrupt or partial.
     pub bad: Vec<Bytes>,
-    /// Where the next page starts; `None`: that was all.
+    /// The stored key at which the next page starts, or `None` if this is the last page.
     pub next: Option<Vec<u8>>,
 }
 
 impl Store {
-    /// A page of this node's copies in `keyspace`, from after `from` through token `to`, only keys
-    /// that start with `prefix`. A damaged one is among them, as a partial one that holds nothing.
+    /// Returns a page of this node's copies in `keyspace` whose keys start with `prefix`. The range
+    /// begins after `from` and ends with the token `to`, inclusive. A corrupt record is returned as
+    /// an empty partial copy.
     pub fn scan(
         &self,
         keyspace: KeyspaceId,
@@ -47,7 +47,8 @@ impl Store {
         Ok(page(found, (keyspace, to), limit, object))
     }
 
-    /// The same, of large copies all but the values, which are not read.
+    /// Scans like [`Store::scan`], but returns only the outlines of large copies and does not read
+    /// their values.
     pub fn scan_outlined(
         &self,
         keyspace: KeyspaceId,
@@ -70,7 +71,7 @@ impl Store {
         self.inner.working()?;
         let mut start = record::stored_place(from.0, keyspace, &from.1);
         if !from.1.is_empty() {
-            start.push(0); // after it
+            start.push(0); // start after this key
         }
         let wanted = ScanFilter::Prefix(keyspace, prefix);
         let find = || self.inner.stored_in((&start, to), wanted, limit.max(1));
@@ -78,7 +79,9 @@ impl Store {
         found.map_err(|error| self.inner.stop(&error))
     }
 
-    /// A page of a group: what it has in `range`, in that order; with `outlines` as [`Store::scan_outlined`].
+    /// Returns a page of the copies of one key group that are in `range`, in the range's order. If
+    /// `outlines` is set, large copies are returned without their values, as in
+    /// [`Store::scan_outlined`].
     pub fn scan_group(
         &self,
         keyspace: KeyspaceId,
@@ -99,17 +102,17 @@ impl Store {
         Ok(page(found, (keyspace, token), limit, copied))
     }
 
-    /// Through which token after `from` nothing of a keyspace is stored: `from` itself if that is not
-    /// known to be far.
+    /// Returns a token up to which the keyspace is known to have no records after `from`. Returns
+    /// `from` itself if no such gap is known.
     pub fn nothing_through(&self, keyspace: KeyspaceId, from: Token) -> Result<Token, StoreError> {
         self.inner.working()?;
         let Some(next) = from.0.checked_add(1).map(Token) else { return Ok(from) };
-        // The database second: what leaves the active memtable in between is in it by then.
+        // Read the memtables before the database, so that a concurrent flush cannot hide a record.
         let range = (&next.to_bytes()[..], Bound::Unbounded);
         let wanted = ScanFilter::Prefix(keyspace, b"");
         let recent =
             read(&self.inner.memtables).scan_chunk(Space::Records, range, wanted, 1).through;
-        // Runs before the tree: what leaves them in between is in it by then.
+        // Read the runs before the Merkle tree, so that a concurrent merge cannot hide a record.
         let in_runs = self.inner.shards.next_in_runs(keyspace, &next.to_bytes());
         let in_runs = in_runs.map_err(|error| self.inner.stop(&error))?;
         let leaf = self.inner.shards.next_leaf(keyspace.0, Span::leaf_of(next).first);
@@ -121,8 +124,8 @@ impl Store {
         Ok(there.map_or(Token(u128::MAX), |there| Token(there.0.saturating_sub(1)).max(from)))
     }
 
-    /// Reads the records from stored key `from` on through a token, a page of them, and proves their
-    /// checksums.
+    /// Verifies the checksums of one page of records, from the stored key `from` up to and
+    /// including the token `through`.
     pub fn prove(&self, from: &[u8], through: Token) -> Result<Proven, StoreError> {
         self.inner.working()?;
         let found = self.inner.records_in((from, through), ScanFilter::All, LOOKS_MAX);
@@ -130,7 +133,7 @@ impl Store {
         let mut proven = Proven { next: found.next(), ..Proven::default() };
         for (stored_key, bytes) in found.records {
             if bytes.is_empty() {
-                continue; // gone
+                continue; // the key was removed
             }
             proven.records += 1;
             proven.bytes += bytes.len() as u64;
@@ -148,7 +151,8 @@ impl Store {
 }
 
 impl Inner {
-    /// A copy as it was found, if `outlines` will do.
+    /// Converts a scanned entry to a copy. A pointer record yields only its outline if `outlines`
+    /// is set.
     fn copied(&self, stored_key: &Bytes, value: Bytes, outlines: bool) -> Copied {
         let outline = match outlines && record::place(stored_key, &value).is_some() {
             true => record::outline(&value).and_then(|outline| Outline::decode(outline).ok()),
@@ -161,7 +165,7 @@ impl Inner {
     }
 }
 
-/// What was found as a page, each record as `copy` makes it of its stored key and value.
+/// Builds a page from a scan chunk, using `copy` to convert each stored key and value.
 fn page<Copy>(
     found: ScanChunk,
     (keyspace, to): (KeyspaceId, Token),
@@ -184,8 +188,8 @@ fn page<Copy>(
     Page { entries, through: through.filter(|(token, _)| *token <= to) }
 }
 
-/// The place through which a keyspace was walked once the record under this stored key, of whichever
-/// keyspace, was looked at; `None`: it was the last there can be.
+/// Returns the scan position in `keyspace` after the record under `stored_key` has been examined.
+/// That record may belong to any keyspace. Returns `None` if no later position exists.
 fn place_after(keyspace: KeyspaceId, stored_key: &[u8]) -> Option<Place> {
     let (token, of, key) = record::parse_key(stored_key)?;
     match of.cmp(&keyspace) {

@@ -1,5 +1,5 @@
-//! How many bytes of records it holds. What its files take on the disk says something else: the log,
-//! spare pieces of it and free pages are in that.
+//! Estimates the logical size of each keyspace. This differs from the store's disk usage, which
+//! also includes the log, spare segments and free database pages.
 
 use super::store::Store;
 use crate::error::StoreError;
@@ -9,13 +9,14 @@ use kvd_core::id::KeyspaceId;
 use proto_base::token::Token;
 use std::collections::BTreeMap;
 
-/// So many parts of the ring are looked into, a page of each. Keys are placed by their hashes, so
-/// those of any part are as large as the others on average.
+/// The number of token ranges sampled, with one page of records from each. Keys are placed by hash,
+/// so the average record size is the same in every range.
 const PARTS: u8 = 16;
 
 impl Store {
-    /// Bytes of each keyspace's records, keys included: exactly where a page holds all of a part,
-    /// else by those that were looked at.
+    /// Returns the total size of each keyspace's records in bytes, including their keys. The sizes
+    /// are exact if every sampled range fits in one page, and are otherwise extrapolated from the
+    /// sample.
     pub fn sizes(&self) -> Result<BTreeMap<KeyspaceId, u64>, StoreError> {
         self.inner.working()?;
         let (mut sizes, mut looked_at, mut is_all) = (BTreeMap::new(), 0_u64, true);

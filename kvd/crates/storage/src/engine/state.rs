@@ -1,4 +1,4 @@
-//! What the handles and threads of one store have in common, and what is read through it.
+//! The state shared by all handles and threads of a store, and the internal read path.
 
 use super::ballots::Ballots;
 use super::compaction::Compaction;
@@ -32,37 +32,37 @@ use std::thread::JoinHandle;
 use std::time::Instant;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
-/// A page of a scan ends after so many bytes of objects.
+/// The total object size at which a scan page ends.
 pub(super) const PAGE_BYTES_MAX: usize = 2 * 1024 * 1024;
 
-/// What a store is opened with.
+/// The configuration of a store.
 #[derive(Clone, Debug)]
 pub struct StoreOptions {
-    /// Memory the database may use for pages, bytes.
+    /// The size of the database page cache, in bytes.
     pub cache_bytes: usize,
-    /// The active memtable is checkpointed when it holds so many bytes. At twice as many, with the
-    /// checkpoint before still under way, writes wait for it: memory holds at most four times as
-    /// much.
+    /// The size in bytes at which the active memtable is checkpointed. If it reaches twice this
+    /// size while the previous checkpoint is still running, writes stall. The memtables therefore
+    /// hold at most four times this size.
     pub write_buffer_bytes: usize,
-    /// Length of a segment of the log, bytes.
+    /// The length of a log segment, in bytes.
     pub segment_bytes: u64,
-    /// Bytes of hints kept for one other node, at most. One more is not kept; what then is missing
-    /// there is found by comparing.
+    /// The maximum total size of the hints for one target node, in bytes. Further hints are
+    /// rejected, and anti-entropy repairs the writes that they would have carried.
     pub hint_bytes_max: u64,
 }
 
-/// What a store has done since it was opened.
+/// Counters and latencies of a store since it was opened.
 #[derive(Debug, Default)]
 pub struct Activity {
-    /// Groups written to the log and synced, and how long that took.
+    /// The time taken to write and sync each commit group.
     pub log: Latencies,
-    /// Writes in them.
+    /// The total number of entries in all commit groups.
     pub writes: Counted,
-    /// Checkpoints, and how long they took.
+    /// The duration of each checkpoint.
     pub checkpoints: Latencies,
 }
 
-/// One store, as its handles and its threads have it.
+/// The state shared by all handles and threads of a store.
 pub(super) struct Inner {
     pub(super) disk: Arc<dyn Disk>,
     pub(super) reserve: Reserve,
@@ -70,75 +70,84 @@ pub(super) struct Inner {
     pub(super) segments: Segments,
     pub(super) memtables: RwLock<Memtables>,
     pub(super) options: StoreOptions,
-    /// When a hint for a node was last not kept, or given up; not known of before the store was opened.
+    /// The last time that a hint was rejected or discarded, by target node. Covers only the time
+    /// since the store was opened.
     pub(super) overflows: Mutex<BTreeMap<Uid, Instant>>,
     /// Keys that were written with more actors than they need.
     pub(super) retirable: Mutex<BTreeSet<Key>>,
     pub(super) opened: Instant,
-    /// How much is kept for other nodes. Changed by the writer alone.
+    /// The hint totals of each target node. Only the writer changes them.
     pub(super) hints: Mutex<BTreeMap<Uid, HintTotals>>,
-    /// The same by arc of the ring. Locked after `hints` where both are.
+    /// The hint counts by arc of the ring. Code that needs both locks must lock `hints` first.
     pub(super) arcs: Mutex<Arcs>,
     pub(super) ballots: Mutex<Ballots>,
-    /// Under which the writer names writes; changes when the last one is resumed or denied.
+    /// The incarnation under which the writer creates dots. It changes when peers confirm or reject
+    /// the previous incarnation.
     pub(super) incarnation: RwLock<Incarnation>,
     pub(super) jobs: Mutex<Option<mpsc::Sender<Queued>>>,
     pub(super) room: Arc<Semaphore>,
     pub(super) compaction: watch::Sender<Compaction>,
-    /// The writer first.
+    /// The background threads. The writer is the first element.
     pub(super) threads: Mutex<Vec<JoinHandle<()>>>,
-    /// The thread that makes checkpoints locks it while it writes the database, and the writer holds it
-    /// while it writes the log: so who holds it never waits for the reserve's `database`.
+    /// The state of the current checkpoint.
+    ///
+    /// The checkpoint thread takes this lock while it writes the database, and the writer holds it
+    /// while it writes the log. A holder of this lock must therefore never wait for the reserve's
+    /// `database` lock.
     pub(super) checkpoint: Mutex<Checkpoint>,
     /// Notified whenever `checkpoint` changes.
     pub(super) checkpoint_changed: Condvar,
-    /// Why the store stopped; `None` while it works.
+    /// The reason why the store stopped, or `None` while it is running.
     pub(super) stopped: watch::Sender<Option<String>>,
     pub(super) activity: Activity,
-    /// Records in each file of the database, with those that are recent.
+    /// The record count of each shard, including records that are still in the memtables.
     pub(super) keys: [AtomicU64; SHARDS],
-    /// Whether the keys that were read back from the log at the start are among them.
+    /// Whether `keys` includes the records replayed from the log at startup.
     pub(super) is_counted: AtomicBool,
     pub(super) bad_records: AtomicU64,
-    /// The disk is so full that the node takes no puts.
+    /// Whether the node is rejecting puts because the disk is full.
     pub(super) is_full: AtomicBool,
-    /// Whatever room there is is to be given back.
+    /// Whether an operator has asked garbage collection to reclaim all possible space.
     pub(super) wants_all: AtomicBool,
-    /// Memtables that the database was given, each counted before it ceases to be recent.
+    /// The number of memtables flushed to the database. It is incremented before the frozen
+    /// memtable is dropped.
     pub(super) brought_in: AtomicU64,
-    /// How much longer the merges take that the frozen memtable waits for, about; 0: it waits for none.
+    /// The estimated remaining time of the merges that the frozen memtable is waiting for, or 0 if
+    /// it is not waiting.
     pub(super) merges_owed_ms: AtomicU64,
-    /// The first segment of the log that the active memtable has something of.
+    /// The first log segment that contains entries of the active memtable.
     pub(super) first_recent: AtomicU64,
-    /// How far the log has got.
+    /// The durable position of the log.
     pub(super) position: AtomicU64,
 }
 
-/// The checkpoint that is to be made, or is being made.
+/// The state of the pending or running checkpoint.
 #[derive(Default)]
 pub(super) struct Checkpoint {
-    /// Segments of the log that hold the frozen memtable and nothing newer.
+    /// The log segments that contain the frozen memtable's entries and no newer ones.
     pub(super) segments: Option<Vec<u64>>,
-    /// How many records each file of the database then has.
+    /// The record count of each shard after the checkpoint.
     pub(super) keys: [u64; SHARDS],
     pub(super) waiting: Vec<Synced>,
-    /// Who asked when nothing was recent: runs may be there to be merged.
+    /// Callers that requested a checkpoint while the memtables were empty. Runs may still have to
+    /// be merged for them.
     pub(super) asked: Vec<Synced>,
-    /// Who asked for one while this was under way: theirs is the next.
+    /// Callers that requested a checkpoint while this one was running, and must wait for the next
+    /// one.
     pub(super) next: Vec<Synced>,
-    /// A compaction is wanted, or under way.
+    /// Whether a compaction has been requested or is running.
     pub(super) compact: bool,
-    /// No more will come.
+    /// Whether the store is closing, so that no further checkpoints will be requested.
     pub(super) closing: bool,
 }
 
 impl Inner {
-    /// How many records there are for each file of the database.
+    /// Returns the record count of each shard.
     pub(super) fn keys(&self) -> [u64; SHARDS] {
         std::array::from_fn(|index| self.keys[index].load(Ordering::Relaxed))
     }
 
-    /// Hands a job to the writer.
+    /// Queues a job for the writer. Rejects the job if the queue is full or the store has stopped.
     pub(super) fn submit(&self, job: Job, bytes: usize) {
         let _fail_stop = kvd_runtime::panics::fail_stop();
         if let Err(error) = self.working() {
@@ -155,7 +164,7 @@ impl Inner {
                 Ok(()) => return,
                 Err(mpsc::error::TrySendError::Full((job, _))) => (job, StoreError::Overloaded),
                 Err(mpsc::error::TrySendError::Closed((job, _))) => {
-                    (job, StoreError::Stopped("the writer ended".into()))
+                    (job, StoreError::Stopped("the writer thread has exited".into()))
                 }
             },
         };
@@ -169,7 +178,7 @@ impl Inner {
         }
     }
 
-    /// Has what is recent brought into the database. The result comes when it is there.
+    /// Requests a checkpoint. Completes when the memtables have been flushed to the database.
     pub(super) fn ask_for_checkpoint(&self) -> Answer<()> {
         let (done, when_done) = oneshot::channel();
         self.submit(Job::Checkpoint { done }, 0);
@@ -185,7 +194,8 @@ impl Inner {
         self.stored(space, key)?.map(|stored| self.resolve(key, stored)).transpose()
     }
 
-    /// The record that `stored` is or points to. The caller must have held a `Reading` since it got `stored`.
+    /// Returns the record that `stored` contains or points to. The caller must have held a
+    /// `ReadGuard` since it obtained `stored`.
     pub(super) fn resolve(&self, key: &[u8], stored: Bytes) -> Result<Bytes, DatabaseError> {
         match record::place(key, &stored) {
             Some(place) => Ok(record::resolve(key, stored, self.segments.read(place)?)),
@@ -193,18 +203,19 @@ impl Inner {
         }
     }
 
-    /// The same as the database has it: of a large record its place.
+    /// Returns the latest entry for a key in stored form: the record itself, or a pointer into the
+    /// value log.
     pub(super) fn stored(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, DatabaseError> {
         let _fail_stop = kvd_runtime::panics::fail_stop();
-        // The database second: what leaves the active memtable in between is in it by then.
+        // Read the memtables before the database, so that a concurrent flush cannot hide a record.
         let recent = read(&self.memtables).record(space, key).cloned();
         match recent {
-            Some(recent) => Ok(Some(recent).filter(|record| !record.is_empty())), // else it is gone
+            Some(recent) => Ok(Some(recent).filter(|record| !record.is_empty())), // an empty record marks a removed key
             None => self.shards.record(space, key),
         }
     }
 
-    /// A key's record, its checksum proven by `open`.
+    /// Reads a key's record and passes it to `open`, which verifies the checksum.
     pub(super) fn proven<T>(
         &self,
         key: &Key,
@@ -216,7 +227,7 @@ impl Inner {
         found.map(|bytes| self.opened(&stored_key, bytes, open)).transpose()
     }
 
-    /// What is in a record. A bad one is counted and logged.
+    /// Verifies and parses a record with `open`. A corrupt record is counted and logged.
     pub(super) fn opened<T>(
         &self,
         stored_key: &[u8],
@@ -229,7 +240,8 @@ impl Inner {
         })
     }
 
-    /// What there is from a stored key through a token of what is wanted, up to about `limit` records.
+    /// Scans up to about `limit` records that match the filter, from a stored key up to and
+    /// including a token.
     pub(super) fn records_in(
         &self,
         range: (&[u8], Token),
@@ -239,8 +251,9 @@ impl Inner {
         self.with_records(|| self.stored_in(range, wanted, limit), false)
     }
 
-    /// What is `found`, up to a page of it, with the records themselves where it has their places; unless their
-    /// `outlines` will do.
+    /// Runs the scan `find`, truncates its result to one page, and replaces pointer records with
+    /// the records from the value log. If `outlines` is set, pointer records that have an outline
+    /// are left as they are.
     pub(super) fn with_records(
         &self,
         find: impl FnOnce() -> Result<ScanChunk, DatabaseError>,
@@ -255,7 +268,7 @@ impl Inner {
             (!outlines || record::outline(it).is_none()).then_some((place, at))
         });
         let mut places: Vec<(Place, usize)> = places.collect();
-        places.sort_unstable(); // read as they lie
+        places.sort_unstable(); // read in log order
         let (places, positions): (Vec<Place>, Vec<usize>) = places.into_iter().unzip();
         for (record, at) in self.segments.read_all(&places)?.into_iter().zip(positions) {
             let (key, stored) = &mut found.records[at];
@@ -264,14 +277,14 @@ impl Inner {
         Ok(found)
     }
 
-    /// The same as the database has them: of large records their places.
+    /// Scans like [`Self::scan_resolved`], but returns large records as pointer records.
     pub(super) fn stored_in(
         &self,
         (start, through): (&[u8], Token),
         wanted: ScanFilter<'_>,
         limit: usize,
     ) -> Result<ScanChunk, DatabaseError> {
-        // No further: beyond it may be thousands of records that nobody asked for.
+        // Bound the range, or the scan could examine thousands of records beyond the last token.
         let end = through.0.checked_add(1).map(u128::to_be_bytes);
         let end = end.as_ref().map_or(Bound::Unbounded, |end| Bound::Excluded(&end[..]));
         if matches!(end, Bound::Excluded(end) if start >= end) {
@@ -283,8 +296,8 @@ impl Inner {
         Ok(recent.over(older, Order::Ascending))
     }
 
-    /// The records from stored key `low` on to `high`, which is above it and in the same group, in this
-    /// order: up to a page of them.
+    /// Scans up to one page of records in the given order. The range includes its lower bound and
+    /// excludes its upper bound, which must be a greater stored key in the same key group.
     pub(super) fn records_of_group(
         &self,
         range: (&[u8], &[u8]),
@@ -299,7 +312,8 @@ impl Inner {
         self.with_records(find, outlines)
     }
 
-    /// The object in `bytes`. A bad record is counted and logged, and holds nothing.
+    /// Decodes the object in a record. A corrupt record is counted and logged, and yields an empty
+    /// partial object.
     pub(super) fn decode_or_damaged(&self, stored_key: &[u8], bytes: Bytes) -> Object {
         record::decode(stored_key, bytes).unwrap_or_else(|why| {
             self.note_bad_record(stored_key, &why);
@@ -310,22 +324,22 @@ impl Inner {
     pub(super) fn note_bad_record(&self, stored_key: &[u8], why: &record::BadRecord) {
         self.bad_records.fetch_add(1, Ordering::Relaxed);
         let key = record::parse_key(stored_key).map(|(_, _, key)| key.escape_ascii().to_string());
-        tracing::error!(key = key.as_deref().unwrap_or("?"), %why, "bad record, taken as absent");
+        tracing::error!(key = key.as_deref().unwrap_or("?"), %why, "found a corrupt record; treating it as absent");
     }
 
-    /// Sees to it that `bytes` more fit on the disk, with the reserve if it must be.
+    /// Ensures that `bytes` more bytes fit on the disk, releasing the reserve if necessary.
     pub(super) fn ensure_room(&self, bytes: u64) -> Result<(), StoreError> {
         self.reserve.ensure_room(bytes).map_err(|error| self.stop(&error))
     }
 
-    /// The same for the writer.
+    /// Ensures that `bytes` more bytes of log fit on the disk, without waiting for database writes.
     pub(super) fn ensure_room_for_log(&self, bytes: u64) -> Result<(), StoreError> {
         self.reserve.ensure_room_for_log(bytes).map_err(|error| self.stop(&error))
     }
 
     pub(super) fn data_bytes(&self) -> io::Result<u64> {
         let used = |name: &String| match self.disk.used(name) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0), // renamed just now
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0), // the file has just been renamed
             used => used,
         };
         let names = self.disk.list()?;
@@ -333,7 +347,7 @@ impl Inner {
         Ok(self.segments.bytes() + others.map(used).sum::<io::Result<u64>>()?)
     }
 
-    /// Stops the store for good, the first reason kept.
+    /// Stops the store permanently. Only the first reason is recorded.
     pub(super) fn stop(&self, error: &dyn fmt::Display) -> StoreError {
         let why = match self.shards.first_error() {
             Some(first) => format!("{}: {first}", self.disk.place()),

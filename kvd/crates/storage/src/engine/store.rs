@@ -1,4 +1,5 @@
-//! The store as its callers have it: reads, and writes that they hand over and wait for.
+//! The public interface of the store: synchronous reads, and writes that are queued for the writer
+//! thread.
 
 use super::compaction::Compaction;
 use super::job::{Answer, Job, Made, Prepared};
@@ -20,46 +21,50 @@ use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 use tokio::sync::{oneshot, watch};
 
-/// A node's records and its few facts, on its own disk. Cheap to clone.
+/// A handle to a node's local storage, which holds its records, hints and node metadata. Cloning
+/// the handle is cheap.
 #[derive(Clone)]
 pub struct Store {
     pub(super) inner: Arc<Inner>,
 }
 
-/// A copy of a key, encoded.
+/// An encoded copy of a key, with or without its values.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Encoded {
-    /// All of it.
+    /// The complete object.
     Whole(record::Opened),
-    /// All but the values, as [`kvd_core::version::object::Outline`] has it.
+    /// The object without its values, encoded as a [`kvd_core::version::object::Outline`].
     Outline(Bytes),
 }
 
-/// Sizes, for people.
+/// Store statistics for status reports.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Facts {
-    /// Records stored, tombstones included.
+    /// The number of stored records, including tombstones.
     pub keys: u64,
-    /// What its files take on the disk, log included and reserve not, bytes.
+    /// The disk usage of the store in bytes, including the log but not the reserve.
     pub data_bytes: u64,
-    /// Records found bad since the start, and groups of the log found damaged at it.
+    /// The number of corrupt records detected since startup, plus the corrupt commit groups found
+    /// during log replay.
     pub bad_records: u64,
 }
 
 impl Store {
-    /// This node's copy of `key`; [`StoreError::BadRecord`] if its checksum fails.
+    /// Returns this node's copy of `key`. Fails with [`StoreError::BadRecord`] on a checksum
+    /// mismatch.
     pub fn read(&self, key: &Key) -> Result<Option<Object>, StoreError> {
         self.inner.working()?;
         self.inner.proven(key, record::decode)
     }
 
-    /// The same, still encoded: what a peer that asks is sent.
+    /// Returns this node's copy of `key` without decoding it, ready to be sent to a peer.
     pub fn read_encoded(&self, key: &Key) -> Result<Option<record::Opened>, StoreError> {
         self.inner.working()?;
         self.inner.proven(key, record::open)
     }
 
-    /// The same, or all of it but the values, where that saves reading these.
+    /// Returns this node's encoded copy of `key`, or only its outline if that avoids reading the
+    /// values from the log.
     pub fn read_outlined(&self, key: &Key) -> Result<Option<Encoded>, StoreError> {
         self.inner.working()?;
         let stored_key = record::stored_key(key);
@@ -77,19 +82,20 @@ impl Store {
         }
     }
 
-    /// The one write that this node has of `key`, where the newest wins: without reading the value.
+    /// Returns the rank and dot of the stored write of a key in a last-write-wins keyspace, without
+    /// reading the value.
     pub fn newest(&self, key: &Key) -> Option<(Rank, Dot)> {
         let stored_key = record::stored_key(key);
-        // An error of the disk shows in what was asked of it before.
+        // A disk error can be ignored here, because the caller's preceding operation reports it.
         let stored = self.inner.stored(Space::Records, &stored_key).ok()??;
         record::newest(&stored_key, &stored)
     }
 
-    /// Applies a client's write under this node's actor. The first result comes when the object is
-    /// made, the second when it is on disk.
+    /// Applies a client's write under this node's actor. The first result arrives when the new
+    /// object has been built, and the second when it is durable.
     ///
-    /// With `stand_in_for`, this node is no replica of the key: the write is applied to the hint for
-    /// that replica.
+    /// If `fallback_for` is set, this node is not a replica of the key, and the write is applied to
+    /// the hint for that replica.
     pub fn coordinate(
         &self,
         key: Key,
@@ -108,8 +114,8 @@ impl Store {
         (when_prepared, when_synced)
     }
 
-    /// The same of writes of many keys, in this order: this node is a replica of each. Each with the actor it
-    /// is named by if its key needs a new one.
+    /// Applies a batch of client writes in order, like [`Store::coordinate`]. This node must be a
+    /// replica of every key. Each write carries the actor to use if its key needs a new one.
     pub fn coordinate_all(
         &self,
         writes: Vec<(Key, Intent, Actor)>,
@@ -122,21 +128,21 @@ impl Store {
         (when_prepared, when_synced)
     }
 
-    /// Merges another replica's object into this node's copy. The result comes when it is on disk.
-    /// What is merged into a damaged copy leaves a partial one, and so does a partial object that is
-    /// merged into any.
+    /// Merges another replica's object into this node's copy, and completes when the result is
+    /// durable. The result is a partial copy if the local copy is corrupt or `object` is partial.
     pub fn merge(&self, key: Key, object: Object) -> Answer<()> {
         self.submit_merge(vec![(key, object)], false)
     }
 
-    /// The same of many keys, together: the result comes when all are on disk.
+    /// Merges objects for several keys in one commit group, and completes when all of them are
+    /// durable.
     pub fn merge_all(&self, objects: Vec<(Key, Object)>) -> Answer<()> {
         self.submit_merge(objects, false)
     }
 
-    /// Merges another replica's outline into this node's copy, without reading or writing a value. The first
-    /// result is false if nothing was changed because the merge needs the whole object. The second comes when
-    /// the merged copy is on disk.
+    /// Merges another replica's outline into this node's copy, without reading or writing a value.
+    /// The first result is false if nothing was changed because the merge needs the whole object.
+    /// The second result arrives when the merged copy is durable.
     pub fn merge_outline(&self, key: Key, outline: Outline) -> (Answer<bool>, Answer<()>) {
         let (merged, when_merged) = oneshot::channel();
         let (synced, when_synced) = oneshot::channel();
@@ -144,8 +150,9 @@ impl Store {
         (when_merged, when_synced)
     }
 
-    /// [`Store::merge`] of the join of enough other replicas' copies: a damaged or partial copy is whole with
-    /// it, or gone, if none of them has anything.
+    /// Repairs a corrupt or partial copy by merging `merged` into it and clearing the partial flag.
+    /// `merged` must combine the copies of enough other replicas. The local copy is removed if the
+    /// result is empty.
     pub fn make_whole(&self, key: Key, join: Object) -> Answer<()> {
         self.submit_merge(vec![(key, join)], true)
     }
@@ -157,37 +164,36 @@ impl Store {
         when_synced
     }
 
-    /// This node's copy of a key is damaged and cannot be healed: from the next checkpoint on its digest says
-    /// so too.
+    /// Exposes a corrupt copy that cannot be repaired to anti-entropy. From the next checkpoint on,
+    /// its digest differs from that of every intact copy.
     pub fn show_damage(&self, key: Key) -> Answer<()> {
         let (synced, when_synced) = oneshot::channel();
         self.inner.submit(Job::ShowDamage { key, synced }, 0);
         when_synced
     }
 
-    /// Takes away this node's copy of a key, if it is a tombstone and has not changed from `digest`.
+    /// Removes this node's copy of a key if it has no live value and still matches `digest`.
     pub fn reap(&self, key: Key, digest: Digest) -> Answer<()> {
         let (synced, when_synced) = oneshot::channel();
         self.inner.submit(Job::Reap { key, digest, only_tombstone: true, synced }, 0);
         when_synced
     }
 
-    /// Takes away this node's copy of a key that it is to hold no more, if it has not changed from
-    /// `digest`.
+    /// Drops this node's copy of a key that it no longer owns, if the copy still matches `digest`.
     pub fn give_up(&self, key: Key, digest: Digest) -> Answer<()> {
         let (synced, when_synced) = oneshot::channel();
         self.inner.submit(Job::Reap { key, digest, only_tombstone: false, synced }, 0);
         when_synced
     }
 
-    /// Keeps a fact of the node: its cluster, its layout.
+    /// Stores a node metadata entry, such as the cluster ID or a layout.
     pub fn put_fact(&self, name: &str, value: Vec<u8>) -> Answer<()> {
         let (synced, when_synced) = oneshot::channel();
         self.inner.submit(Job::Fact { name: name.to_owned(), value, synced }, 0);
         when_synced
     }
 
-    /// A fact kept by [`Store::put_fact`].
+    /// Returns a node metadata entry stored by [`Store::put_node_metadata`].
     pub fn fact(&self, name: &str) -> Result<Option<Vec<u8>>, StoreError> {
         self.inner.working()?;
         let recent = read(&self.inner.memtables).fact(name).cloned();
@@ -198,27 +204,27 @@ impl Store {
         Ok(found.filter(|value| !value.is_empty()).map(|value| value.to_vec()))
     }
 
-    /// Brings what is recent into the database. The result comes when it is there.
+    /// Flushes the memtables to the database, and completes when the flush is done.
     pub fn checkpoint(&self) -> Answer<()> {
         self.inner.ask_for_checkpoint()
     }
 
-    /// The incarnation of the node under which it names writes.
+    /// Returns the incarnation under which the store creates dots.
     pub fn incarnation(&self) -> Incarnation {
         *read(&self.inner.incarnation)
     }
 
-    /// From now on names writes under this incarnation of the node.
+    /// Sets the incarnation under which the store creates dots from now on.
     pub fn live_as(&self, incarnation: Incarnation) {
         *write(&self.inner.incarnation) = incarnation;
     }
 
-    /// What it has done.
+    /// Returns the store's counters and latency histograms.
     pub fn activity(&self) -> &Activity {
         &self.inner.activity
     }
 
-    /// Sizes as they are now.
+    /// Returns the current key count, disk usage and corruption count.
     pub fn facts(&self) -> Facts {
         Facts {
             keys: self.inner.keys().iter().sum(),
@@ -227,14 +233,14 @@ impl Store {
         }
     }
 
-    /// How far its log has got: all up to there is on disk. It never goes back, over restarts too,
-    /// unless something is lost.
+    /// Returns the position up to which the log is durable. The position never decreases, even
+    /// across restarts, unless data is lost.
     pub fn log_position(&self) -> u64 {
         self.inner.position.load(Ordering::Acquire)
     }
 
-    /// Has every file of the database written anew, without the pages that are free in it, one
-    /// after the other, unless that is under way; and the gaps in the log closed.
+    /// Starts a compaction unless one is already running. A compaction rewrites each shard file in
+    /// turn without its free pages, and reclaims the dead bytes in the value log.
     pub fn compact(&self) {
         let begin = |compaction: &mut Compaction| {
             let begins = !compaction.running;
@@ -244,7 +250,7 @@ impl Store {
             }
             begins
         };
-        // The lock first: what ended must not be taken for what begins.
+        // Take the lock first, so that the end of the previous compaction cannot cancel this one.
         let mut checkpoint = lock(&self.inner.checkpoint);
         if self.inner.compaction.send_if_modified(begin) {
             checkpoint.compact = true;
@@ -253,46 +259,49 @@ impl Store {
         }
     }
 
-    /// How compaction is going.
+    /// Subscribes to the progress of compactions.
     pub fn compaction(&self) -> watch::Receiver<Compaction> {
         self.inner.compaction.subscribe()
     }
 
-    /// Whether the disk is so full that the node takes no puts: then the room of all that is overwritten and deleted
-    /// is given back at once.
+    /// Sets whether the node is rejecting puts because the disk is full. While it is, the store
+    /// immediately reclaims the space of overwritten and deleted records.
     pub fn set_full(&self, is_full: bool) {
         self.inner.is_full.store(is_full, Ordering::Relaxed);
     }
 
-    /// Makes the reserve again once there is room for it. Whether it is whole: while it is not,
-    /// nothing should be taken in that can wait.
+    /// Recreates the disk reserve if there is enough free space, and returns whether the reserve is
+    /// allocated. While it is not, callers should reject writes that can be postponed.
     pub fn tend_reserve(&self) -> Result<bool, StoreError> {
         self.inner.working()?;
         self.inner.reserve.restore().map_err(|error| self.inner.stop(&error))
     }
 
-    /// The file system it is on.
+    /// Returns the capacity and free space of the file system that holds the store.
     pub fn room(&self) -> Room {
         self.inner.disk.room()
     }
 
-    /// Changes to the reason once the store has stopped.
+    /// Returns a receiver whose value changes to the reason when the store stops.
     pub fn stopped(&self) -> watch::Receiver<Option<String>> {
         self.inner.stopped.subscribe()
     }
 
-    /// Does what waits, brings everything into the database, ends, and leaves a mark as the last
-    /// thing on disk. Returns the mark, or nothing if the store has stopped and not all is on disk.
+    /// Shuts down the store cleanly: completes queued writes, flushes the memtables, stops the
+    /// threads and finally writes a stop mark.
+    ///
+    /// Returns the stop mark, or `None` if the store has failed and some data may not be on disk.
     pub fn close(&self) -> Option<u128> {
         let (done, brought_in) = oneshot::channel();
-        // The last job there is; it waits for its place, and takes none of the room for objects.
+        // This is the final job. It waits for a queue slot and needs none of the queue's memory
+        // permits.
         let jobs = lock(&self.inner.jobs).take()?;
         let no_room = Arc::clone(&self.inner.room).try_acquire_many_owned(0).ok()?;
-        let _ = jobs.blocking_send((Job::Checkpoint { done }, no_room)); // its answer tells
+        let _ = jobs.blocking_send((Job::Checkpoint { done }, no_room)); // a failure is reported through `flushed`
         drop(jobs);
-        // The writer first: as long as it works it may wait for a checkpoint.
+        // Join the writer first, because it may still be waiting for a checkpoint.
         let mut threads = std::mem::take(&mut *lock(&self.inner.threads)).into_iter();
-        let _ = threads.next().map(JoinHandle::join); // a panic there has stopped the store
+        let _ = threads.next().map(JoinHandle::join); // a panic in the writer has already stopped the store
         lock(&self.inner.checkpoint).closing = true;
         self.inner.checkpoint_changed.notify_all();
         threads.for_each(|thread| drop(thread.join()));

@@ -1,4 +1,4 @@
-//! The store on a real directory.
+//! Tests of the store on a real directory.
 
 mod hints;
 mod merkle;
@@ -41,7 +41,8 @@ pub(super) fn try_open(path: &Path) -> (Directory, Result<Store, OpenError>) {
     (directory, store)
 }
 
-/// As when every other member confirms that it saw no later start.
+/// Opens a store, and resumes its incarnation as if every other member had confirmed that it saw no
+/// later start.
 pub(super) fn open(path: &Path) -> (Directory, Store) {
     let (mut directory, store) = try_open(path);
     let store = store.unwrap();
@@ -49,19 +50,20 @@ pub(super) fn open(path: &Path) -> (Directory, Store) {
     (directory, store)
 }
 
-/// As when the process ends. Threads let go of the files some time after; two stores of one process
-/// must not meet there. The room goes after the files do.
+/// Drops a store as if the process had exited, and waits until its threads have closed the files,
+/// so that the test can reopen them. The queue semaphore signals this, because it is dropped after
+/// the files.
 pub(super) fn let_go(directory: Directory, store: Store) {
     let room = Arc::clone(&store.inner.room);
     drop((store, directory));
     let until = clock::now() + std::time::Duration::from_secs(60);
     while Arc::strong_count(&room) > 1 {
-        assert!(clock::now() < until, "a store is never let go of");
+        assert!(clock::now() < until, "the store's threads did not release it in time");
         std::thread::yield_now();
     }
 }
 
-/// Every file of the store in `from`, put in place of those in `to`.
+/// Replaces the files in `to` with copies of the store files in `from`.
 pub(super) fn copy_store(from: &Path, to: &Path) {
     std::fs::remove_dir_all(to).ok();
     std::fs::create_dir_all(to).unwrap();
@@ -135,7 +137,7 @@ fn the_logs_position_never_goes_back() {
         }
         if start % 3 == 0 {
             store.checkpoint().blocking_recv().unwrap().unwrap();
-            assert_eq!(store.log_position(), last, "nothing more was written");
+            assert_eq!(store.log_position(), last, "a checkpoint must not advance the log position");
         }
         if start % 2 == 0 {
             store.close();
@@ -159,8 +161,9 @@ fn a_flipped_bit_is_absent_counted_and_replaced_under_a_new_actor() {
     assert_eq!(store.read(&key("k")), Err(StoreError::BadRecord));
     assert_eq!(store.facts().bad_records, 1);
     let second = put(&store, "k", "new", 2);
-    assert_ne!(second.actor, first.actor, "the lost copy's actor must not be used again");
-    // Neither that nor what a peer happens to send says what else it held.
+    assert_ne!(second.actor, first.actor, "the actor of the corrupt copy must not be reused");
+    // Neither a new write nor a copy from one peer proves that the lost siblings have been
+    // recovered.
     let read = || store.read(&key("k")).unwrap().unwrap();
     assert!(read().is_partial());
     store.merge(key("k"), healthy).blocking_recv().unwrap().unwrap();
@@ -179,7 +182,7 @@ fn what_nobody_else_has_is_made_gone_and_what_nobody_can_tell_is_taken_over() {
     assert_eq!(store.read(&key("k")), Ok(Some(Object::damaged())));
     store.make_whole(key("k"), Object::default()).blocking_recv().unwrap().unwrap();
     assert_eq!((store.read(&key("k")), store.facts().keys), (Ok(None), 0));
-    // It was given up while it was being healed.
+    // The copy was dropped while it was being repaired.
     let object = Object::default().with_partial(true);
     store.make_whole(key("k"), object).blocking_recv().unwrap().unwrap();
     assert_eq!(store.read(&key("k")), Ok(None));
@@ -211,7 +214,7 @@ fn one_key_written_again_and_again_does_not_grow_the_log_for_ever() {
         let (_, synced) = store.coordinate(key("k"), intent, None, 1000, Actor(9));
         synced.blocking_recv().unwrap().unwrap();
     }
-    assert!(segments() > before, "8 MB of log over a buffer of 1 MB, and no checkpoint");
+    assert!(segments() > before, "8 MB of log with a 1 MB write buffer did not trigger a checkpoint");
     assert_ne!(store.read(&key("k")).unwrap().unwrap(), first);
 }
 
@@ -219,7 +222,7 @@ fn one_key_written_again_and_again_does_not_grow_the_log_for_ever() {
 fn writes_survive_checkpoints_and_the_log_is_used_again() {
     let dir = tempfile::tempdir().unwrap();
     let (directory, store) = open(dir.path());
-    let value = "x".repeat(20); // large records stay there
+    let value = "x".repeat(20); // small values, because large records stay in the log
     for i in 0..100 {
         put(&store, &format!("k{}", i % 60), &value, i + 1);
     }
@@ -229,9 +232,9 @@ fn writes_survive_checkpoints_and_the_log_is_used_again() {
     let names = names.map(|entry| entry.unwrap().file_name().into_string().unwrap());
     let names: Vec<String> = names.collect();
     let logs = names.iter().filter(|name| name.starts_with("log-")).count();
-    assert_eq!(logs, 1, "{names:?}: all but the segment in use were given up");
+    assert_eq!(logs, 1, "{names:?}: only the active segment should remain");
     assert_eq!(store.facts().keys, 61);
-    let_go(directory, store); // as after a kill -9
+    let_go(directory, store); // simulates kill -9
     let (_directory, store) = open(dir.path());
     store.checkpoint().blocking_recv().unwrap().unwrap();
     assert_eq!(store.facts().keys, 61);

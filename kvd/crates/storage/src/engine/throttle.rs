@@ -3,54 +3,61 @@
 
 use std::time::Duration;
 
-/// A group waits for more writes if the one before had so many.
+/// The minimum number of writes in a commit group for the next group to wait for more writes.
 const BUSY_WRITES: usize = 8;
 
-/// For so long, at most.
+/// The maximum time that a commit group waits for more writes.
 const LINGER_MAX: Duration = Duration::from_micros(600);
 
-/// Between two groups, at most.
+/// The maximum pause between two commit groups while a checkpoint is running.
 const PAUSE_MAX: Duration = Duration::from_millis(150);
 
-/// The same while merges are owed. It takes groups of thousands of records to come near it.
+/// The maximum pause between two commit groups while merges are behind. Only groups with thousands
+/// of records approach it.
 const THROTTLE_MAX: Duration = Duration::from_millis(500);
 
-/// What bringing in a memtable may take once it has its turn.
+/// The time budgeted for flushing a memtable after the merges ahead of it have finished.
 const CHECKPOINT_TAKES: Duration = Duration::from_secs(2);
 
-/// How long a group waits for more, after one of so many `writes` whose sync `took` so long. Under load that saves
-/// a put a twentieth of its processor time: fewer syncs, and fuller messages behind them. A quick disk is not worth
-/// waiting for longer than it takes.
+/// Returns how long the next commit group waits for more writes, given the previous group's number
+/// of `writes` and the time that its sync `took`.
+///
+/// Under load, waiting saves 5% of the CPU time of a put, because there are fewer syncs and the
+/// following messages are batched better. Waiting longer than one sync does not pay off.
 pub(super) fn linger(writes: usize, took: Duration) -> Duration {
     if writes < BUSY_WRITES { Duration::ZERO } else { took.min(LINGER_MAX) }
 }
 
-/// Slows writes down that come faster than checkpoints take them in. Were they to go on until their memory is used
-/// up, all would wait for the rest of the checkpoint.
+/// Returns the pause after a commit group while a checkpoint is running. The group used `consumed`
+/// bytes of the write buffer, and `remaining` bytes are left.
 ///
-/// This is the pause after a group that has `taken` so much of the room, with so much `left`. A checkpoint that has been
-/// `under_way` for so long may well take twice as long again: the room is to last until then.
+/// The pause slows writes that arrive faster than checkpoints can flush them. Without it they would
+/// fill the buffer and then all stall until the checkpoint ends. A checkpoint that has run for
+/// `elapsed` may need twice that time to finish, so the buffer must last that long.
 pub(super) fn pause(taken: usize, left: usize, under_way: Duration) -> Duration {
     (2 * under_way).mul_f64(share(taken, left)).min(PAUSE_MAX)
 }
 
-/// Limits the rate of writes while the frozen memtable waits for merges. How long those take is known early, so the room
-/// is spread evenly over all of it. A token bucket: writes that are slower on average do not wait at all.
+/// A token bucket that limits the write rate while the frozen memtable waits for merges.
+///
+/// The duration of the merges can be estimated early, so the remaining write buffer is spread
+/// evenly over it. Writes with a lower average rate are not delayed.
 #[derive(Default)]
 pub(super) struct Throttle {
     saved: Duration,
 }
 
 impl Throttle {
-    /// The wait after a group that has `taken` so much of the room, with so much `left`, if so much time has `passed`
-    /// since the last wait and the `merges` take so much longer.
+    /// Returns the pause after a commit group that used `consumed` bytes of the write buffer and
+    /// left `remaining` bytes. `passed` is the time since the previous pause, and `merges` is the
+    /// estimated remaining merge time.
     pub(super) fn wait(
         &mut self,
         passed: Duration,
         (taken, left): (usize, usize),
         merges: Duration,
     ) -> Duration {
-        // Where merges are quick, so is the checkpoint.
+        // Fast merges imply a fast checkpoint.
         let to_last = merges + CHECKPOINT_TAKES.min(4 * merges);
         let cost = to_last.mul_f64(share(taken, left)).min(THROTTLE_MAX);
         let saved = (self.saved + passed).min(THROTTLE_MAX);
@@ -74,7 +81,7 @@ mod tests {
         let (group, takes) = (ROOM / 100, Duration::from_millis(10));
         let (mut left, mut under_way) = (ROOM, Duration::from_secs(1));
         while under_way < Duration::from_secs(10) {
-            left = left.checked_sub(group).expect("there is room");
+            left = left.checked_sub(group).expect("the write buffer must not run out");
             under_way += takes + pause(group, left, under_way);
         }
         assert_eq!(pause(group, 0, under_way), PAUSE_MAX);
@@ -86,12 +93,12 @@ mod tests {
         let (mut left, mut merges) = (2 * ROOM, Duration::from_secs(15));
         let mut throttle = Throttle { saved: THROTTLE_MAX };
         while !merges.is_zero() {
-            left = left.checked_sub(group).expect("there is room");
+            left = left.checked_sub(group).expect("the write buffer must not run out");
             let wait = throttle.wait(takes, (group, left), merges);
             assert!(wait < Duration::from_millis(250), "{wait:?}");
             merges = merges.saturating_sub(takes + wait);
         }
-        assert!(left >= 4 * group, "some is left for the checkpoint itself");
+        assert!(left >= 4 * group, "some buffer must remain for the checkpoint itself");
         assert_eq!(throttle.wait(takes, (group, 0), Duration::ZERO), Duration::ZERO);
     }
 

@@ -20,27 +20,31 @@ use std::sync::{PoisonError, Weak};
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// Collection starts when the dead bytes reach both this many segments and the live bytes divided by
-/// the divisor.
+/// Garbage collection starts when the dead bytes reach both `DEAD_SEGMENTS_MIN` segments and the
+/// live bytes divided by `DEAD_TO_LIVE_DIVISOR`.
 const DEAD_SEGMENTS_MIN: u64 = 2;
 const DEAD_TO_LIVE_DIVISOR: u64 = 6;
 
-/// A segment is collected only if its dead bytes reach its length divided by this.
+/// A segment is collected only if its dead bytes reach its length divided by this value.
 const SEGMENT_DEAD_DIVISOR: u64 = 8;
 
-/// Segments emptied at a time, at most: until a checkpoint has brought in where their records went they take
-/// so much more room.
+/// The maximum number of segments collected in one round. Their live records use disk space twice
+/// until a checkpoint has flushed the new locations.
 const SEGMENTS_MAX: usize = 16;
-/// The same on a disk that is full.
+/// The maximum number of segments collected in one round when the disk is full.
 const SEGMENTS_MAX_IF_FULL: usize = 4;
 
-/// Bytes written again in a second as soon as there are too many gaps: requests go first. Twice as many gaps
-/// are closed eight times as fast. So a store takes less room the fewer overwrites it has to keep up with.
+/// The rewrite rate when the dead bytes have just reached the threshold. It is low so that requests
+/// take priority.
+///
+/// The rate grows with the cube of the dead bytes: twice as many are reclaimed eight times as fast.
+/// A store with fewer overwrites therefore uses less disk space.
 const BYTES_PER_SECOND: f64 = 2.0 * 1024.0 * 1024.0;
-/// The same if somebody asked for all there is.
+/// The rewrite rate when an operator has asked to reclaim all space.
 const BYTES_PER_SECOND_IF_ASKED: f64 = 64.0 * 1024.0 * 1024.0;
 
-/// Bytes written again at once: a write waits for one such group.
+/// The target size of one batch of rewritten records. A client write may have to wait for one such
+/// batch.
 const MOVED_BYTES_MAX: usize = 256 * 1024;
 
 /// The delay before a retry when the write queue is full.
@@ -58,7 +62,7 @@ pub(super) enum GcReason {
 }
 
 impl GcReason {
-    /// That of a store now.
+    /// Returns the reason that currently applies to a store.
     pub(super) fn of(store: &Inner) -> Self {
         match () {
             () if !store.reserve.is_whole() || store.is_full.load(Ordering::Relaxed) => {
@@ -70,19 +74,21 @@ impl GcReason {
     }
 }
 
-/// What it knows of segments that were worth it.
+/// The garbage collector's state, which tracks segments that earlier rounds selected.
 #[derive(Default)]
 struct Collector {
-    /// Emptied, and by which segment of the log all is written again that lay there.
+    /// Maps each collected segment to the last log segment that received its rewritten records.
     emptied: BTreeMap<u64, u64>,
-    /// Something still lay there then.
+    /// Segments that still had live records after collection. The next attempt finds their records
+    /// by scanning the database.
     hiding: BTreeSet<u64>,
-    /// Could not be emptied, since something in them is damaged; and how much lies there.
+    /// Segments that cannot be emptied because they contain a corrupt record, with their live
+    /// bytes.
     stuck: BTreeMap<u64, u64>,
 }
 
-/// Works whenever the thread that makes checkpoints, which ends this by ending, `asked` for it. It does not hold
-/// the store while it waits, or nobody could let go of it.
+/// Runs one garbage collection round for each request from the checkpoint thread, and exits when
+/// that thread does. Holds only a weak reference between rounds, so that the store can be dropped.
 pub(super) fn run(store: &Weak<Inner>, asked: &Receiver<()>) {
     let mut collector = Collector::default();
     while asked.recv().is_ok() {
@@ -95,17 +101,18 @@ pub(super) fn run(store: &Weak<Inner>, asked: &Receiver<()>) {
 }
 
 impl Collector {
-    /// Empties some segments if there is too little in them.
+    /// Runs one round of garbage collection, which rewrites the live records of the selected
+    /// segments.
     fn collect(&mut self, store: &Inner, need: GcReason) -> Result<(), StoreError> {
         if need != GcReason::DeadBytes {
-            checkpoint(store)?; // what was deleted just now leaves gaps too
+            checkpoint(store)?; // count the dead bytes of recent deletes too
         }
         let as_of = store.brought_in.load(Ordering::Acquire);
         let last = last_applied(store);
         let lying = store.shards.lying().map_err(|error| store.stop(&error))?;
         let written = self.candidates(store.segments.written(last), &lying, last);
         let segment_bytes = store.options.segment_bytes;
-        // What is written again takes room before any is given back.
+        // Rewritten records use disk space before the old segments are recycled.
         let fit = match store.disk.room() {
             room if room.total_bytes == 0 => usize::MAX,
             room => (room.free_bytes / segment_bytes) as usize,
@@ -115,8 +122,8 @@ impl Collector {
             store.wants_all.store(false, Ordering::Relaxed);
             return Ok(());
         }
-        // A slow round would take minutes to learn of a full disk, or of the gaps that a flood leaves. So it ends early,
-        // and the thread that makes checkpoints asks for the next.
+        // A slow round could take minutes to react to a full disk or to a burst of overwrites. It
+        // therefore ends early in those cases, and the checkpoint thread triggers the next round.
         let is_urgent = || need == GcReason::DeadBytes && GcReason::of(store) != need;
         let is_outdated =
             || need == GcReason::DeadBytes && store.brought_in.load(Ordering::Acquire) != as_of;
@@ -142,17 +149,18 @@ impl Collector {
         if need == GcReason::DeadBytes { Ok(()) } else { checkpoint(store) }
     }
 
-    /// Those of the segments that may be emptied: all through `last` are in the database.
+    /// Returns the segments in `written` that are eligible for collection. All segments up to and
+    /// including `last` must have been flushed.
     fn candidates(
         &mut self,
         mut written: BTreeMap<u64, u64>,
         lying: &BTreeMap<u64, u64>,
         last: u64,
     ) -> BTreeMap<u64, u64> {
-        self.stuck.retain(|segment, bytes| lying.get(segment) == Some(bytes)); // else it was healed
+        self.stuck.retain(|segment, bytes| lying.get(segment) == Some(bytes)); // a change means that the record was repaired
         for (segment, _) in self.emptied.extract_if(.., |_, through| *through <= last) {
             match lying.get(&segment) {
-                Some(_) if self.hiding.insert(segment) => {} // the next time it is looked for
+                Some(_) if self.hiding.insert(segment) => {} // retry with a database scan
                 Some(bytes) => _ = self.stuck.insert(segment, *bytes),
                 None => _ = self.hiding.remove(&segment),
             }
@@ -164,7 +172,7 @@ impl Collector {
     }
 }
 
-/// Waits so long, unless the store ends.
+/// Sleeps for `duration`. Returns an error early if the store closes or stops.
 fn pause(store: &Inner, duration: Duration) -> Result<(), StoreError> {
     let until = clock::now() + duration;
     let mut checkpoint = lock(&store.checkpoint);
@@ -182,16 +190,17 @@ fn pause(store: &Inner, duration: Duration) -> Result<(), StoreError> {
     }
 }
 
-/// Has a checkpoint made. Where too much else waits, one comes by itself.
+/// Runs a checkpoint and waits for it. A full write queue is not an error, because that load
+/// triggers a checkpoint anyway.
 fn checkpoint(store: &Inner) -> Result<(), StoreError> {
     match store.ask_for_checkpoint().blocking_recv() {
         Ok(Err(StoreError::Overloaded)) => Ok(()),
         Ok(outcome) => outcome,
-        Err(_) => Err(StoreError::Stopped("the writer ended".into())),
+        Err(_) => Err(StoreError::Stopped("the writer thread has exited".into())),
     }
 }
 
-/// The last segment whose records are all in the database: only of those it is known how much lies there.
+/// Returns the last fully flushed segment. Live byte counts are accurate only up to that segment.
 fn last_applied(store: &Inner) -> u64 {
     let checkpoint = lock(&store.checkpoint);
     let under_way = checkpoint.segments.as_ref().and_then(|segments| segments.iter().min());
@@ -200,16 +209,19 @@ fn last_applied(store: &Inner) -> u64 {
     first.saturating_sub(1)
 }
 
-/// What is to be emptied, the emptiest first, and how fast.
+/// The segments to collect, emptiest first, and the rewrite rate.
 #[derive(PartialEq, Debug)]
 struct Choice {
     segments: Vec<u64>,
     bytes_per_second: f64,
 }
 
-/// Chooses among segments by how much was `written` to each and still lies there: as many as bring the gaps well below
-/// what is allowed, or as another need says, if so many `fit` on the disk once more. None, if as many would be written
-/// as are given up.
+/// Selects the segments to collect, given the bytes `written` to each segment and the bytes that
+/// are still `live`.
+///
+/// Selects enough segments to bring the dead bytes well below the threshold, or to meet the goal of
+/// a more urgent reason. `fit` is the number of additional segments that fit on the disk. Selects
+/// nothing if less than one segment would be reclaimed.
 fn choose(
     written: &BTreeMap<u64, u64>,
     lying: &BTreeMap<u64, u64>,
@@ -235,7 +247,8 @@ fn choose(
     worth.sort_by_key(|segment| lies(segment) * 1000 / written[segment].max(1));
     let (mut segments, mut won, mut taken) = (Vec::new(), 0, 0);
     for segment in worth {
-        // Counted in whole segments, rounded: a quiet node leaves a short one every minute, and those are the emptiest.
+        // Limit the rounded total size, not the segment count. An idle node produces one short
+        // segment per minute, and those are the emptiest.
         taken += written[&segment].min(segment_bytes);
         if won >= goal || (taken + segment_bytes / 2) / segment_bytes > max.min(fit) as u64 {
             break;
@@ -249,7 +262,8 @@ fn choose(
     Choice { segments, bytes_per_second }
 }
 
-/// What of a segment the database still points to, as the segment tells.
+/// Returns the live records of a segment by reading the segment and checking which entries the
+/// database still points to.
 pub(super) fn lying_in(store: &Inner, segment: u64) -> Result<Vec<Moved>, DatabaseError> {
     let as_of = store.brought_in.load(Ordering::Acquire);
     let mut there = Vec::new();
@@ -261,15 +275,16 @@ pub(super) fn lying_in(store: &Inner, segment: u64) -> Result<Vec<Moved>, Databa
             }
             _ => {}
         }),
-        false => Ok(()), // it was given up meanwhile
+        false => Ok(()), // the segment has been recycled in the meantime
     };
     drop(reading);
     if let Err(error) = read {
-        // There may be nothing in it where the disk fails. What is, is read by itself the next time.
-        tracing::warn!(segment, %error, "a part of the log cannot be read");
+        // The unreadable part may contain no live records. The next attempt reads each live record
+        // individually.
+        tracing::warn!(segment, %error, "failed to read a WAL segment during garbage collection");
         return Ok(Vec::new());
     }
-    there.sort_by_cached_key(|(_, key, ..)| sorted_map::head(key)); // a page of the database is read once
+    there.sort_by_cached_key(|(_, key, ..)| sorted_map::head(key)); // read each database page only once
     let mut lying = Vec::new();
     for of in [Space::Records, Space::Hints] {
         let there = || there.iter().filter(|(space, ..)| *space == of);
@@ -278,7 +293,7 @@ pub(super) fn lying_in(store: &Inner, segment: u64) -> Result<Vec<Moved>, Databa
             let Some(stored) = stored else { continue };
             let place = record::place(key, &stored);
             if let Some(place) = place.filter(|it| (it.segment, it.offset.into()) == *at) {
-                let key = Bytes::copy_from_slice(key); // it will be held for longer than its segment
+                let key = Bytes::copy_from_slice(key); // do not keep the whole segment's buffer alive
                 let as_of = (!record::is_amended(&stored)).then_some(as_of);
                 lying.push(Moved { space: *space, key, place, record: record.clone(), as_of });
             }
@@ -287,8 +302,8 @@ pub(super) fn lying_in(store: &Inner, segment: u64) -> Result<Vec<Moved>, Databa
     Ok(lying)
 }
 
-/// The same as the database tells, which takes a look at every record: in the segment what is damaged hides its
-/// neighbours.
+/// Returns the intact live records of a segment by scanning every record in the database. Unlike
+/// [`live_records`], this finds records whose commit group contains a corrupt entry.
 pub(super) fn whole_lying_in(store: &Inner, segment: u64) -> Result<Vec<Moved>, DatabaseError> {
     let mut lying = Vec::new();
     for (space, index) in shards::all_tables() {
@@ -303,7 +318,7 @@ pub(super) fn whole_lying_in(store: &Inner, segment: u64) -> Result<Vec<Moved>, 
     Ok(lying)
 }
 
-/// Has a group of these written again; returns how many bytes it was.
+/// Rewrites one batch of records from the front of `moving`, and returns its size in bytes.
 fn write_again(store: &Inner, moving: &mut &[Moved]) -> Result<usize, StoreError> {
     let mut bytes = 0;
     let is_full = |it: &Moved| {
@@ -322,7 +337,7 @@ fn write_again(store: &Inner, moving: &mut &[Moved]) -> Result<usize, StoreError
                 *moving = &moving[group..];
                 return Ok(bytes);
             }
-            Err(_) => return Err(StoreError::Stopped("the writer ended".into())),
+            Err(_) => return Err(StoreError::Stopped("the writer thread has exited".into())),
         }
     }
 }
@@ -346,15 +361,15 @@ mod tests {
         assert_eq!(
             choice.segments,
             [1, 2, 3, 4, 5, 6, 7],
-            "of 104 MiB of gaps 36 are allowed, and 27 left"
+            "with 104 MiB dead and a threshold of 36 MiB, the goal is 27 MiB"
         );
         assert!(choice.bytes_per_second > BYTES_PER_SECOND);
-        assert!(chosen(1, GcReason::All).segments.is_empty(), "nothing is won by it");
+        assert!(chosen(1, GcReason::All).segments.is_empty(), "less than one segment would be reclaimed");
         assert_eq!(chosen(4, GcReason::All).segments, [1, 2, 3, 4]);
         assert_eq!(
             chosen(4, GcReason::DiskSpace).segments,
             [1, 2],
-            "a full disk has room for little"
+            "a full disk allows only a small round"
         );
         let squeezed =
             |fit| choose(&lengths, &lying(4), (16 * MIB, GcReason::DiskSpace), fit).segments;
@@ -383,8 +398,8 @@ mod tests {
             collector.candidates(lengths(), &lying, last).into_keys().collect()
         };
         assert_eq!(candidates(&[(1, 9), (2, 9)], 5), [1, 3, 4]);
-        assert_eq!(candidates(&[(1, 9), (2, 2)], 6), [1, 2, 3, 4], "something hides there");
-        assert_eq!(candidates(&[(1, 9), (2, 1)], 6), [1, 3, 4], "something is damaged there");
+        assert_eq!(candidates(&[(1, 9), (2, 2)], 6), [1, 2, 3, 4], "a segment with remaining live bytes is retried");
+        assert_eq!(candidates(&[(1, 9), (2, 1)], 6), [1, 3, 4], "a segment with a corrupt record is skipped");
         assert_eq!(candidates(&[(1, 9), (2, 1)], 7), [1, 3, 4]);
     }
 }

@@ -25,33 +25,34 @@ use std::sync::{Arc, PoisonError, Weak};
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 
-/// How far the node's counters may have got: the fact of this name.
+/// The name of the node metadata entry that stores the upper bound on this node's dot counters.
 pub(super) const FACT_CEILING: &str = "clock_ceiling";
 
-/// Writes committed together, at most. More wait for the next group.
+/// The maximum number of jobs in one commit group. Further jobs wait for the next group.
 const GROUP_WRITES_MAX: usize = 512;
 
-/// A group of so many bytes takes no writes that came after it was begun.
+/// The size at which a commit group stops accepting writes that arrived after it was started.
 const GATHERED_BYTES_MAX: usize = 128 * 1024;
 
-/// An active memtable is also checkpointed when its part of the log is so many times the write buffer:
-/// it bounds what a restart reads back.
+/// The active memtable is also checkpointed when its log data reaches this multiple of the write
+/// buffer size. This bounds the amount of log that a restart must replay.
 pub(super) const LOG_BYTES_PER_MEMTABLE_BYTE: usize = 4;
 
-/// The one thread that writes.
+/// The state of the store's single writer thread.
 pub(super) struct Writer {
     store: Weak<Inner>,
     log: Log,
     clock: HybridClock,
     additions: Additions,
-    /// How much of the write buffer was used after the last group, bytes.
+    /// The write buffer usage after the previous commit group, in bytes.
     fill: usize,
-    /// When a memtable was last frozen, or had its turn after merges.
+    /// The time at which the current checkpoint started: when its memtable was frozen, or when the
+    /// merges ahead of it finished.
     checkpoint_began: Instant,
-    /// When it went on after the last group.
+    /// The time at which the writer resumed after the previous throttling pause.
     went_on: Instant,
     throttle: throttle::Throttle,
-    /// How long the next group waits for more writes.
+    /// How long the next commit group waits for more writes.
     linger: Duration,
 }
 
@@ -88,18 +89,18 @@ impl Writer {
                 self.commit(&store, &mut batch)
             })) {
                 Ok(outcome) => outcome,
-                Err(_) => Err(store.stop(&"the writer panicked")),
+                Err(_) => Err(store.stop(&"the writer thread panicked")),
             };
             buffer = batch.log.emptied();
             if waiting.is_empty() && !has_gained {
-                self.linger = Duration::ZERO; // all who write were in this group
+                self.linger = Duration::ZERO; // every active client was already in this group
             }
             for caller in batch.synced {
-                let _ = caller.send(outcome.clone()); // the caller may have left
+                let _ = caller.send(outcome.clone()); // the caller may have stopped waiting
             }
             for caller in batch.counting {
                 let counted = outcome.clone().and_then(|()| store.count_page());
-                let _ = caller.send(counted); // the caller may have left
+                let _ = caller.send(counted); // the caller may have stopped waiting
             }
             match outcome {
                 Ok(()) => self.freeze(&store, batch.checkpoints),
@@ -111,8 +112,8 @@ impl Writer {
         }
     }
 
-    /// Applies these jobs, and those that come meanwhile: a sync costs as much as dozens of them. Says whether
-    /// lingering brought any.
+    /// Applies the given jobs and any that arrive in the meantime, because one sync costs as much
+    /// as applying dozens of jobs. Returns whether lingering added any jobs to the group.
     fn gather(
         &mut self,
         store: &Inner,
@@ -128,7 +129,7 @@ impl Writer {
                 break;
             }
             if waiting.is_empty() && !linger.is_zero() {
-                // What was made is on its way to the replicas meanwhile.
+                // The prepared objects are being sent to the other replicas during this wait.
                 std::thread::sleep(std::mem::take(&mut linger));
                 has_gained = !waiting.is_empty();
             }
@@ -137,14 +138,14 @@ impl Writer {
         Ok(has_gained)
     }
 
-    /// Applies jobs. Whoever is to be told of them is in `batch`.
+    /// Applies jobs to `batch`, which also collects the callers to notify after the commit.
     fn apply(
         &mut self,
         store: &Inner,
         group: &mut Vec<Queued>,
         batch: &mut Batch,
     ) -> Result<(), StoreError> {
-        group.reverse(); // taken from the end, so that what an error leaves can still be answered
+        group.reverse(); // pop jobs one by one, so that those left after an error can be rejected
         while let Some((job, _room)) = group.pop() {
             match job {
                 Job::Coordinate {
@@ -164,7 +165,7 @@ impl Writer {
                     match done {
                         Ok(done) => {
                             batch.synced.push(synced);
-                            let _ = prepared.send(Ok(done)); // the caller may have left
+                            let _ = prepared.send(Ok(done)); // the caller may have stopped waiting
                         }
                         Err(refused @ (StoreError::Refused(_) | StoreError::HintsFull)) => {
                             let _ = prepared.send(Err(refused.clone()));
@@ -190,7 +191,7 @@ impl Writer {
                             done => made.push(done),
                         }
                     }
-                    let _ = prepared.send(Ok(made)); // the caller may have left
+                    let _ = prepared.send(Ok(made)); // the caller may have stopped waiting
                 }
                 Job::Merge { objects, makes_whole, synced } => {
                     batch.synced.push(synced);
@@ -202,7 +203,7 @@ impl Writer {
                 Job::MergeOutline { key, outline, merged, synced } => {
                     batch.synced.push(synced);
                     let outcome = merge_outline(store, batch, &key, &outline);
-                    let _ = merged.send(outcome.clone()); // the caller may have left
+                    let _ = merged.send(outcome.clone()); // the caller may have stopped waiting
                     outcome?;
                 }
                 Job::Decide { key, ask, decided, synced } => {
@@ -212,7 +213,7 @@ impl Writer {
                             let _ = decided.send(Err(stopped.clone()));
                             return Err(stopped);
                         }
-                        outcome => _ = decided.send(outcome), // the caller may have left
+                        outcome => _ = decided.send(outcome), // the caller may have stopped waiting
                     }
                 }
                 Job::ForgetBallots { through, synced } => {
@@ -269,7 +270,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Makes a group durable, and shows it to readers.
+    /// Makes a commit group durable, and then visible to readers.
     fn commit(&mut self, store: &Inner, batch: &mut Batch) -> Result<(), StoreError> {
         for (target, totals) in batch.hints.clone() {
             let (name, value) = hint_totals::fact_of(target, totals);
@@ -335,8 +336,8 @@ impl Writer {
         Ok(Prepared::new(encoded, &done, intent, now_ms))
     }
 
-    /// Coordinates a write as a fallback, because no replica is reachable. The hint for `home` serves as
-    /// this node's copy, so all writes share one actor until that hint is delivered.
+    /// Coordinates a write as a fallback, because no replica is reachable. The hint for `primary`
+    /// serves as this node's copy, so all writes share one actor until that hint is delivered.
     fn stand_in(
         &mut self,
         store: &Inner,
@@ -375,10 +376,11 @@ impl Writer {
         Ok(done)
     }
 
-    /// Freezes the active memtable if it is large, or if somebody asks for a checkpoint.
+    /// Freezes the active memtable if it is full or a checkpoint has been requested. Also applies
+    /// backpressure while merges or the previous checkpoint are behind.
     fn freeze(&mut self, store: &Inner, asked: Vec<Synced>) {
         let bytes = read(&store.memtables).active.bytes();
-        // A key written again and again makes the log grow, though not the memtable.
+        // Repeated overwrites of one key grow the log but not the memtable.
         let fill = bytes.max(self.log.appended() as usize / LOG_BYTES_PER_MEMTABLE_BYTE);
         let taken = fill.saturating_sub(std::mem::replace(&mut self.fill, fill));
         let limit = store.options.write_buffer_bytes;
@@ -389,7 +391,7 @@ impl Writer {
         if !merges.is_zero() {
             self.checkpoint_began = self.went_on;
         }
-        // A new memtable begins a new segment: better a little early than just after one was begun.
+        // Freezing starts a new segment, so freeze slightly early instead of just after a rotation.
         let is_convenient = || {
             self.log.is_nearly_full()
                 && fill >= limit / 8 * 7
@@ -401,7 +403,7 @@ impl Writer {
         let is_last = lock(&store.jobs).is_none();
         let mut checkpoint = lock(&store.checkpoint);
         if checkpoint.segments.is_some() && fill < 2 * limit && !is_last {
-            // The one before is under way, and there is still room.
+            // The previous checkpoint is still running, and the write buffer still has space.
             checkpoint.next.extend(asked);
             if merges.is_zero() {
                 let pause = throttle::pause(taken, left, self.checkpoint_began.elapsed());

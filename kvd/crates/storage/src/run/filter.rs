@@ -1,23 +1,24 @@
-//! A Bloom filter: says of most keys that are not there that they are not (Bloom 1970). All bits of a key are
-//! in one line of memory (Putze, Sanders, Singler 2007), so a look costs one fetch.
+//! A Bloom filter, which rules out most absent keys (Bloom 1970). All bits of a key are in one
+//! cache line (Putze, Sanders, Singler 2007), so a lookup costs one memory fetch.
 
 use bytes::{Buf, BufMut};
 use siphasher::sip::SipHasher13;
 use std::hash::Hasher;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Words of a line, and bits of one.
+/// The size of a filter line, in 64-bit words and in bits.
 const WORDS: usize = 8;
 const LINE_BITS: u64 = 512;
 
-/// So many keys share a line: of a thousand keys that are not there a few seem to be.
+/// The number of keys per filter line, which gives a false positive rate of a few per thousand.
 const KEYS_A_LINE: usize = 36;
 
-/// Bits that a key sets, and how many bits of its hash choose one.
+/// The number of bits set per key, and the number of hash bits that select each of them.
 const PROBES: usize = 7;
 const PROBE_BITS: u32 = LINE_BITS.ilog2();
 
-/// What a filter goes by. It is stored: never changed.
+/// Returns the filter hash of a key. Filters are stored on disk, so this function must never
+/// change.
 pub fn hash(key: &[u8]) -> u64 {
     let mut hasher = SipHasher13::new();
     hasher.write(key);
@@ -27,7 +28,7 @@ pub fn hash(key: &[u8]) -> u64 {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Filter(Vec<[u64; WORDS]>);
 
-/// The bits of a key in its line.
+/// Returns the bit mask that a key sets in its filter line.
 fn bits(hash: u64) -> [u64; WORDS] {
     let (mut line, mut rest) = ([0; WORDS], hash.wrapping_mul(0x9e37_79b9_7f4a_7c15));
     for _ in 0..PROBES {
@@ -43,7 +44,7 @@ fn line_of(hash: u64, lines: usize) -> usize {
 }
 
 impl Filter {
-    /// That of keys with these hashes.
+    /// Builds a filter for the keys with these hashes.
     pub(super) fn of(hashes: &[u64]) -> Self {
         let mut filter = Self(vec![[0; WORDS]; hashes.len().div_ceil(KEYS_A_LINE)]);
         for hash in hashes {
@@ -73,19 +74,20 @@ impl Filter {
     }
 }
 
-/// A filter that takes more keys while it is read. It orders nothing: who is to find a key has to learn by a
-/// lock that it was added.
+/// A Bloom filter that supports insertion concurrently with lookups. It provides no memory
+/// ordering, so a reader must synchronize with an insertion through a lock to be sure of seeing it.
 #[derive(Debug)]
 pub struct SharedFilter(Vec<[AtomicU64; WORDS]>);
 
 impl SharedFilter {
-    /// An empty one for so many keys. With twice as many, some of a hundred that are not there seem to be.
+    /// Creates an empty filter sized for `keys` keys, using at most `bytes_max` bytes. With twice
+    /// as many keys, the false positive rate rises to a few percent.
     pub fn new(keys: usize, bytes_max: usize) -> Self {
         let lines = keys.div_ceil(KEYS_A_LINE).min(bytes_max / (8 * WORDS)).max(1);
         Self((0..lines).map(|_| Default::default()).collect())
     }
 
-    /// Takes the key with this [`hash`]; says whether it did not seem to be there.
+    /// Adds the key with this [`hash`]. Returns whether the filter reported it as absent before.
     pub fn add(&self, hash: u64) -> bool {
         let is_new = !self.may_have(hash);
         if is_new {
@@ -94,7 +96,7 @@ impl SharedFilter {
         is_new
     }
 
-    /// Whether the key with this [`hash`] may have been added.
+    /// Returns whether the key with this [`hash`] may have been added.
     pub fn may_have(&self, hash: u64) -> bool {
         self.words(hash).all(|(word, bits)| word.load(Ordering::Relaxed) & bits == bits)
     }
@@ -114,7 +116,7 @@ mod tests {
         let filter = Filter::of(&hashes(0).collect::<Vec<_>>());
         assert!(hashes(0).all(|hash| filter.may_have(hash)));
         let wrongly = hashes(10_000).filter(|hash| filter.may_have(*hash)).count();
-        assert!(wrongly < 100, "{wrongly} of 10,000");
+        assert!(wrongly < 100, "{wrongly} false positives in 10,000 lookups");
         assert!(!Filter::default().may_have(hash(b"")));
     }
 

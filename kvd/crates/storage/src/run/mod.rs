@@ -1,12 +1,14 @@
-//! The bytes of a sorted run: records in key order, in blocks, and a head that says which block a key would be
-//! in. Pure; `shards` keeps them.
+//! The byte format of a sorted run: blocks of records in key order, and a header that maps a key to
+//! its block. This module performs no I/O, and `shards` stores the runs.
 //!
-//! block: crc32 u32 · records u32 · for each: end of its key u32, end of its value u32 · keys · values
-//! head:  crc32 u32 · records u64 · lines u32 · the filter's lines 64 B each · blocks u32 · for each: length u32
-//!        and bytes of its first key
+//! ```text
+//! block:  crc32 u32 · record count u32 · per record: key end u32, value end u32 · keys · values
+//! header: crc32 u32 · record count u64 · filter line count u32 · filter lines (64 B each) ·
+//!         block count u32 · per block: first key length u32, first key
+//! ```
 //!
-//! Ends are counted from the first key and the first value. A block's checksum is of its ends and keys:
-//! values prove themselves.
+//! Key ends are relative to the first key, and value ends to the first value. A block's checksum
+//! covers its offsets and keys. The values are records, which have their own checksums.
 
 mod filter;
 
@@ -16,14 +18,14 @@ use super::sorted_map::head;
 use bytes::{Buf, BufMut, Bytes};
 use filter::Filter;
 
-/// Bytes of a block, at most, unless one record alone is more: with what the database adds it then fills
-/// two of its pages.
+/// The maximum size of a block, unless it holds a single larger record. With the database's
+/// overhead, a block fills two pages.
 const BLOCK_BYTES_MAX: usize = 8 * 1024 - 64;
 
 const BLOCK_HEAD_BYTES: usize = 4 + 4;
 const ENDS_BYTES: usize = 4 + 4;
 
-/// A block being made.
+/// A block under construction.
 #[derive(Default)]
 struct Building {
     ends: Vec<u8>,
@@ -49,7 +51,7 @@ impl Building {
         let Self { ends, keys, values } = std::mem::take(self);
         let mut block =
             Vec::with_capacity(BLOCK_HEAD_BYTES + ends.len() + keys.len() + values.len());
-        block.put_u32(0); // the checksum, below
+        block.put_u32(0); // placeholder for the checksum
         block.put_u32((ends.len() / ENDS_BYTES) as u32);
         block.put_slice(&ends);
         block.put_slice(&keys);
@@ -60,7 +62,7 @@ impl Building {
     }
 }
 
-/// A block, its keys proven.
+/// A parsed block whose offsets and keys have been verified.
 pub struct Block<'a> {
     ends: &'a [u8],
     keys: &'a [u8],
@@ -68,7 +70,7 @@ pub struct Block<'a> {
 }
 
 impl<'a> Block<'a> {
-    /// The block in these bytes; `None`: it is damaged.
+    /// Parses and verifies a block. Returns `None` if it is corrupt.
     pub fn open(bytes: &'a [u8]) -> Option<Self> {
         let (mut head, rest) = bytes.split_at_checked(BLOCK_HEAD_BYTES)?;
         let (expected, records) = (head.get_u32(), head.get_u32());
@@ -81,7 +83,8 @@ impl<'a> Block<'a> {
             .then_some(block)
     }
 
-    /// Whether the offsets are in order and end with the values, so that every record is in bounds.
+    /// Returns whether the offsets are in order and end with the values, so that every record is in
+    /// bounds.
     fn has_valid_offsets(&self) -> bool {
         let mut offsets = self.ends.as_chunks::<ENDS_BYTES>().0.iter();
         let last = offsets.try_fold((0, 0), |(key_start, value_start), ends| {
@@ -95,7 +98,7 @@ impl<'a> Block<'a> {
         self.ends.len() / ENDS_BYTES
     }
 
-    /// The key and the value of one, by where in the block they are.
+    /// Returns the key and value of the record at index `at`.
     fn record(&self, at: usize) -> (&'a [u8], &'a [u8]) {
         let ends = |at: usize| {
             let ends = &self.ends[at * ENDS_BYTES..][..ENDS_BYTES];
@@ -106,12 +109,12 @@ impl<'a> Block<'a> {
         (&self.keys[key..key_end], &self.values[value..value_end])
     }
 
-    /// All of them, in order.
+    /// Iterates over the block's records in key order.
     pub fn records(&self) -> impl Iterator<Item = (&'a [u8], &'a [u8])> {
         (0..self.len()).map(|at| self.record(at))
     }
 
-    /// The value under a key.
+    /// Looks up the value of `key` by binary search.
     pub fn get(&self, key: &[u8]) -> Option<&'a [u8]> {
         let (mut low, mut high) = (0, self.len());
         while low < high {
@@ -131,37 +134,38 @@ fn u32_at(bytes: &[u8], at: usize) -> usize {
     bytes[at..].first_chunk().map_or(0, |it| u32::from_be_bytes(*it) as usize)
 }
 
-/// What is known of a run without reading its blocks.
+/// The header of a run: its record count, Bloom filter and block index.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Head {
-    /// How many records there are.
+    /// The number of records in the run.
     pub records: u64,
     filter: Filter,
-    /// The first key of each block, its first bytes beside it: there most comparisons end.
+    /// The first key of each block, paired with its 16-byte prefix, which decides most comparisons.
     firsts: Vec<(u128, Bytes)>,
 }
 
 impl Head {
-    /// How many blocks there are.
+    /// Returns the number of blocks in the run.
     pub fn blocks(&self) -> usize {
         self.firsts.len()
     }
 
-    /// Whether there may be something under a key with this [`hash`].
+    /// Returns whether the run may contain a key with this [`hash`].
     pub fn may_have(&self, hash: u64) -> bool {
         self.filter.may_have(hash)
     }
 
-    /// The block that a key is in, if it is there at all.
+    /// Returns the index of the only block that can contain `key`, or `None` if the key precedes
+    /// the run.
     pub fn block_of(&self, key: &[u8]) -> Option<usize> {
         let wanted = (head(key), key);
         self.firsts.partition_point(|(head, first)| (*head, &first[..]) <= wanted).checked_sub(1)
     }
 
-    /// As it is stored.
+    /// Encodes the header for storage.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
-        out.put_u32(0); // the checksum, below
+        out.put_u32(0); // placeholder for the checksum
         out.put_u64(self.records);
         self.filter.encode_into(&mut out);
         out.put_u32(self.firsts.len() as u32);
@@ -174,7 +178,7 @@ impl Head {
         out
     }
 
-    /// What [`Head::encode`] made; `None`: it is damaged.
+    /// Decodes the output of [`RunHeader::encode`]. Returns `None` if it is corrupt.
     pub fn decode(mut bytes: &[u8]) -> Option<Self> {
         if bytes.try_get_u32().ok()? != crc32fast::hash(bytes) {
             return None;
@@ -192,7 +196,7 @@ impl Head {
     }
 }
 
-/// A run being made of records in key order.
+/// Builds a run from records that are supplied in key order.
 #[derive(Default)]
 pub struct Writer {
     head: Head,
@@ -201,7 +205,7 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Takes one more; gives back the block before, once that is full.
+    /// Appends a record. If the record starts a new block, returns the completed previous block.
     pub fn push(&mut self, key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
         let full =
             if self.building.has_room(key, value) { None } else { Some(self.building.take()) };
@@ -214,12 +218,12 @@ impl Writer {
         full
     }
 
-    /// How many blocks were begun.
+    /// Returns the number of blocks, including the one under construction.
     pub fn blocks(&self) -> usize {
         self.head.blocks()
     }
 
-    /// The last block, and the head.
+    /// Finishes the run, and returns its last block and its header.
     pub fn finish(mut self) -> (Vec<u8>, Head) {
         self.head.filter = Filter::of(&self.hashes);
         (self.building.take(), self.head)

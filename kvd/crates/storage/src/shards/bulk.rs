@@ -1,6 +1,8 @@
-//! Writing many entries into a table at once. Inserted one by one they split pages, which are then a third empty.
-//! Where they would change nearly every page of their range anyway, the range is rewritten instead, into full pages:
-//! fewer to write, to keep and to cache.
+//! Bulk writes to a redb table.
+//!
+//! Inserting entries one by one splits pages and leaves them a third empty. If the entries would
+//! modify nearly every page in their key range anyway, the range is rewritten into full pages
+//! instead. That leaves fewer pages to write, store and cache.
 
 use super::DatabaseError;
 use bytes::Bytes;
@@ -9,29 +11,32 @@ use std::ops::Bound;
 
 const PAGE_BYTES: usize = 4096;
 
-/// A range is rewritten if it holds no more than this for each entry written: at two entries to a page, six pages in
-/// seven would change.
+/// A range is rewritten only if it contains at most this many existing bytes per written entry. At
+/// two written entries per page, insertion would modify six pages in seven.
 const BYTES_AN_ENTRY: usize = PAGE_BYTES / 2;
 
-/// Fewer entries say too little about how close together they are.
+/// The minimum number of entries for a rewrite. Fewer entries give no reliable estimate of their
+/// density.
 const ENTRIES_MIN: usize = 32;
 
 type Bytewise<'a> = Table<'a, &'static [u8], &'static [u8]>;
 
-/// Key and value; an empty value removes the key.
+/// A key and its value. An empty value removes the key.
 pub(super) type Entry<'a> = (&'a [u8], &'a [u8]);
 
-/// How entries get into a table.
+/// The strategy for writing entries to a table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Method {
-    /// By rewriting their range, where that pays. Only within [`begin_with`].
+    /// Rewrites the entries' key range if that is cheaper. Valid only inside [`begin_with`].
     Rewrite,
-    /// One by one.
+    /// Inserts the entries one by one.
     Insert,
 }
 
-/// Begins a transaction with what `work` writes. A damaged key in a branch page leads a rewrite astray, and that shows
-/// only halfway: then the transaction is rolled back, and `work` inserts.
+/// Begins a write transaction and runs `work` in it.
+///
+/// A corrupt key in a branch page can misdirect a rewrite, which is detected only partway through.
+/// In that case the transaction is rolled back, and `work` runs again with plain inserts.
 pub(super) fn begin_with<T>(
     database: &Database,
     mut work: impl FnMut(&WriteTransaction, Method) -> Result<T, DatabaseError>,
@@ -46,7 +51,8 @@ pub(super) fn begin_with<T>(
     Ok((transaction, outcome))
 }
 
-/// Writes entries, and tells `replaced` of each with the value that its key had.
+/// Writes entries to a table, and calls `replaced` with each entry and the previous value of its
+/// key.
 pub(super) fn write(
     table: &mut Bytewise<'_>,
     entries: &[Entry<'_>],
@@ -65,18 +71,21 @@ pub(super) fn write(
     Ok(())
 }
 
-/// A copy of what a table has from one key through another.
+/// An in-memory copy of a table's entries between two keys, inclusive.
 struct Range<'a> {
     first: &'a [u8],
     last: &'a [u8],
     bytes: Vec<u8>,
-    /// Where in `bytes` each key begins, its value begins, and that ends.
+    /// For each entry, the offsets in `bytes` of the key start, the value start and the value end.
     offsets: Vec<[usize; 3]>,
 }
 
 impl<'a> Range<'a> {
-    /// The range of these entries; `None`: they are too far apart, or a key in or near it is out of order by a flipped
-    /// bit. That would mislead the cursor, and damage to one page would become damage to the whole range.
+    /// Copies the key range that `entries` span, if it should be rewritten.
+    ///
+    /// Returns `None` if the entries are too sparse, or if a corrupt key in or near the range is
+    /// out of order. Such a key would misdirect the cursor and spread corruption from one page to
+    /// the whole range.
     fn to_rewrite(
         table: &Bytewise<'_>,
         entries: &[Entry<'a>],
@@ -116,7 +125,7 @@ impl<'a> Range<'a> {
         Ok(Some(range))
     }
 
-    /// Adds an entry; says whether it is in order.
+    /// Appends an entry, and returns whether its key is in order.
     fn push(&mut self, key: &[u8], value: &[u8]) -> bool {
         let is_in_order = match self.offsets.last() {
             Some(&[key_at, value_at, _]) => self.bytes[key_at..value_at] < *key,
@@ -138,7 +147,8 @@ impl<'a> Range<'a> {
         let bytes = Bytes::from(self.bytes);
         let entry = |&[key, value, end]: &[usize; 3]| (&bytes[key..value], &bytes[value..end]);
         let mut olds = self.offsets.iter().map(entry).peekable();
-        // redb seeks anew as it removes, and trusts where it lands: nothing but what was copied may go.
+        // redb seeks again during removal and trusts the result. Ensure that only copied entries
+        // are removed.
         let (mut copied, mut is_astray) = (olds.clone(), false);
         table.retain_in(self.first..=self.last, |key, _| {
             is_astray |= copied.next().is_none_or(|old| old.0 != key);
@@ -162,8 +172,8 @@ impl<'a> Range<'a> {
     }
 }
 
-/// What was looked at beside a range: it is to cover the page in which the range ends, and the next, with which redb may
-/// merge that.
+/// The amount of data checked just outside a range. It must cover the page in which the range ends
+/// and the next page, which redb may merge with it.
 #[derive(Default)]
 struct Margin {
     entries: usize,
@@ -205,7 +215,7 @@ mod tests {
         map.iter().map(|(key, value)| (&key[..], &value[..])).collect()
     }
 
-    /// Returns what was replaced.
+    /// Writes and commits the entries, and returns their previous values.
     fn commit(database: &Database, map: &Map) -> Vec<Option<Vec<u8>>> {
         let written = begin_with(database, |transaction, method| {
             let mut olds = Vec::new();
@@ -247,14 +257,15 @@ mod tests {
         assert!(!is_rewritten(&database, &numbered((0..6000).step_by(30))));
     }
 
-    /// The file of a table with so many keys.
+    /// Returns the contents of a database file whose table has `keys` keys.
     fn file_of(keys: usize) -> Vec<u8> {
         let file = tempfile::NamedTempFile::new().unwrap();
         commit(&Database::create(&file).unwrap(), &numbered(0..keys));
         std::fs::read(file).unwrap()
     }
 
-    /// Its database, with the key that begins `at` made less than all others, and greater.
+    /// Returns two corrupt copies of a database. The key at offset `at` sorts before all other keys
+    /// in one, and after them in the other.
     fn damaged(file: &[u8], at: usize) -> [Database; 2] {
         [b"c", b"o"].map(|byte| {
             let memory = InMemoryBackend::new();
@@ -290,7 +301,7 @@ mod tests {
             for database in damaged(&file, at) {
                 let more = numbered(first..first + 110);
                 if !is_rewritten(&database, &more) {
-                    continue; // the first seek met it
+                    continue; // the first seek detected the corruption
                 }
                 commit(&database, &more);
                 let left = look(&database, |table| -> BTreeSet<Vec<u8>> {

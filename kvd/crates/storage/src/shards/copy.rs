@@ -1,11 +1,13 @@
-//! Compaction: a file of the database written anew, without the pages that are free in it, beside
-//! the old one, which goes on serving until the new one takes its name.
+//! Shard compaction, which rewrites a shard into a new file without its free pages. The old file
+//! keeps serving requests until the new one replaces it.
 //!
-//! It is made in steps, each from the old file as it is by then, in key order. What a checkpoint
-//! brings into the old file meanwhile is either still ahead of the copy, which meets it there, or
-//! behind it and brought into both. So checkpoints and writes never wait for a whole file to be
-//! copied. A crash leaves the old file, or by its name the new one, which held the same; a copy that
-//! was not finished is removed when the node opens.
+//! The copy advances in key order, and each step reads the current state of the old file. A record
+//! that a checkpoint flushes in the meantime is either ahead of the copy position, where a later
+//! step finds it, or behind it, in which case it is written to both files. Checkpoints and writes
+//! therefore never wait for a whole file to be copied.
+//!
+//! A crash leaves either the old file or the renamed new file, and both have the same contents. An
+//! unfinished copy is removed at the next startup.
 
 use super::bulk::Method;
 use super::runs::{self, RUNS};
@@ -27,30 +29,31 @@ use std::time::Duration;
 
 const ENDING: &str = ".new";
 
-/// Memory for pages of the file being written, bytes: it is written in order.
+/// The page cache size for the new file. It can be small because the file is written in key order.
 const CACHE_BYTES: usize = 8 * 1024 * 1024;
 
-/// How often it is looked whether somebody still reads a file that was replaced.
+/// The interval between checks for remaining readers of a replaced file.
 const RETIRE_LOOK: Duration = Duration::from_millis(1);
 
-/// A file being written anew.
+/// The new file of a shard that is being compacted.
 pub struct Copy {
     index: usize,
     database: Shard,
-    /// What is being copied: first records, and with them what is derived from them, then hints.
+    /// The namespace being copied. Records and their derived tables are copied first, and hints
+    /// second.
     space: Space,
-    /// The last key of it that was copied.
+    /// The last key copied in the current namespace.
     through: Option<Bytes>,
     complete: bool,
 }
 
 impl Copy {
-    /// Begins the new file of a part of the ring.
+    /// Creates the new file for shard `index`.
     pub fn begin(disk: &dyn Disk, index: usize) -> Result<Self, DatabaseError> {
         let begun = guarded(|| {
             let file = disk.open(&copy_name(index))?;
             file.set_len(0)?;
-            // Errors of its own: giving it up is no error of the database.
+            // Track its errors separately, because abandoning the copy is not a database failure.
             let backend = Backend { file, first_error: Arc::new(OnceLock::new()) };
             let mut builder = redb::Builder::new();
             builder.set_cache_size(CACHE_BYTES);
@@ -61,12 +64,12 @@ impl Copy {
             Ok(Self { index, database, space: Space::Records, through: None, complete: false })
         });
         if begun.is_err() {
-            let _ = disk.remove(&copy_name(index)); // else it is removed at the next start
+            let _ = disk.remove(&copy_name(index)); // on failure, the file is removed at the next startup
         }
         begun
     }
 
-    /// Copies about `bytes_max` more; returns how many bytes it were.
+    /// Copies about `bytes_max` more bytes, and returns the number of bytes copied.
     pub fn step(&mut self, shards: &Shards, bytes_max: u64) -> Result<u64, DatabaseError> {
         guarded(|| {
             let from = shards.shard(self.index).begin_read()?.open_table(table(self.space))?;
@@ -98,8 +101,8 @@ impl Copy {
         })
     }
 
-    /// Takes in what a checkpoint has just brought into the tables of the old file, as far as it was copied. Runs
-    /// are copied last.
+    /// Applies the entries that a checkpoint has just flushed into the old file's tables, if their
+    /// keys are behind the copy position. Runs are copied at the end instead.
     pub fn take_in(&mut self, memtable: &Memtable, into: Brought) -> Result<(), DatabaseError> {
         guarded(|| {
             let transaction = self.database.begin_write()?;
@@ -117,7 +120,8 @@ impl Copy {
         })
     }
 
-    /// The same of what was merged into the table of records of file `index`.
+    /// Applies the records that have just been merged into shard `index`, if their keys are behind
+    /// the copy position.
     pub fn take_in_merged(&mut self, index: usize, merged: &Merged) -> Result<(), DatabaseError> {
         if index != self.index {
             return Ok(());
@@ -131,7 +135,7 @@ impl Copy {
         })
     }
 
-    /// Whether the place of a key was copied already.
+    /// Returns whether the copy position has already passed a key.
     fn is_behind(&self, space: Space, key: &[u8]) -> bool {
         match (space, self.space) {
             (Space::Records, Space::Hints) => true,
@@ -140,17 +144,17 @@ impl Copy {
         }
     }
 
-    /// Whether every record is copied.
+    /// Returns whether all records and hints have been copied.
     pub fn is_complete(&self) -> bool {
         self.complete
     }
 
-    /// Which part of the ring it is of.
+    /// Returns the index of the shard being compacted.
     pub fn index(&self) -> usize {
         self.index
     }
 
-    /// How much of its part of the ring is copied.
+    /// Returns the fraction of the shard's token range that has been copied.
     pub fn ratio(&self) -> f64 {
         if self.complete || self.space == Space::Hints {
             return 1.0;
@@ -160,8 +164,8 @@ impl Copy {
         (place * SHARDS as f64 - self.index as f64).clamp(0.0, 1.0)
     }
 
-    /// Gives the new file the old one's name and place. No checkpoint may come between the last
-    /// [`Copy::step`] and this that [`Copy::take_in`] has not seen.
+    /// Replaces the old shard file with the new one. Every checkpoint since the last
+    /// [`ShardCopy::step`] must have been passed to [`ShardCopy::apply_flush`].
     pub fn finish(self, shards: &Shards, disk: &dyn Disk) -> Result<(), DatabaseError> {
         let (index, name) = (self.index, copy_name(self.index));
         let old = shards.shard(index);
@@ -171,15 +175,16 @@ impl Copy {
         let new =
             open_shard(disk, (index, &name), (false, true), cache, errors).map_err(as_corrupt)?;
         disk.rename(&name, &shard_name(index))?;
-        // Before anything is brought into it and the log of that given up.
+        // The rename must be durable before a checkpoint writes to the file and recycles log
+        // segments.
         disk.sync_names()?;
         *locks::write(&shards.databases[index]) = Arc::new(new);
         retire(old);
         Ok(())
     }
 
-    /// Brings over what the old file says of itself, and closes the new one, proven to be as
-    /// large.
+    /// Copies the old file's metadata and runs, verifies that the entry counts match, and closes
+    /// the new file.
     fn seal(mut self, old: &Shard) -> Result<(), DatabaseError> {
         guarded(|| {
             let (runs, old) = (old.runs(), old.begin_read()?);
@@ -208,17 +213,17 @@ impl Copy {
             };
             if expected != found {
                 let what = format!(
-                    "a copy has {found:?} records and hints, and {expected:?} were to be copied"
+                    "compacted shard has {found:?} (records, hints), expected {expected:?}"
                 );
                 return Err(DatabaseError::Corrupted(what));
             }
             transaction.commit()?;
-            // Not by dropping it: an error would go unseen.
-            Ok(self.database.database.take().expect("it is open").close()?)
+            // Close the database explicitly, because dropping it would hide an error.
+            Ok(self.database.database.take().expect("the database is open until it is sealed").close()?)
         })
     }
 
-    /// Gives the new file up.
+    /// Closes and deletes the unfinished file.
     pub fn abandon(self, disk: &dyn Disk) -> io::Result<()> {
         let name = copy_name(self.index);
         drop(self);
@@ -240,8 +245,8 @@ fn write<'a>(
     }
 }
 
-/// Waits until nobody reads a file that was replaced, and closes it here: that takes a moment, and
-/// is not for a thread that serves a request.
+/// Waits until a replaced file has no readers, and closes it on this thread. Closing is too slow
+/// for a thread that serves requests.
 fn retire(mut old: Arc<Shard>) {
     while let Err(read) = Arc::try_unwrap(old) {
         old = read;
@@ -249,7 +254,7 @@ fn retire(mut old: Arc<Shard>) {
     }
 }
 
-/// Removes copies that were not finished.
+/// Removes the files of unfinished compactions.
 pub(super) fn remove_leftovers(disk: &dyn Disk) -> io::Result<()> {
     let names = disk.list()?;
     let leftovers = (0..SHARDS).map(copy_name).filter(|name| names.contains(name));

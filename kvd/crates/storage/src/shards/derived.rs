@@ -1,5 +1,5 @@
-//! What the database has that is derived from records: the leaves of Merkle trees, the list of tombstones, and when
-//! values end. All of it is as the last merge of runs left it.
+//! Reads of the tables derived from records: the Merkle leaves, the tombstone index and the expiry
+//! index. They do not include records that are still in sorted runs.
 
 use super::runs::{self, RUNS};
 use super::{DatabaseError, Shards, guarded, shard_of, tables};
@@ -13,8 +13,8 @@ use std::collections::BTreeSet;
 use std::ops::Bound;
 
 impl Shards {
-    /// The first leaf of a keyspace's tree from `first` on that may hold something, as the last
-    /// checkpoint left it; `None`: none does.
+    /// Returns the first Merkle leaf at or after `first` that may contain records of a keyspace, as
+    /// of the last checkpoint. Returns `None` if there is no such leaf.
     pub fn next_leaf(&self, keyspace: u64, first: u32) -> Result<Option<u32>, DatabaseError> {
         guarded(|| {
             let rest = Span { first, leaves: LEAVES - first };
@@ -28,8 +28,9 @@ impl Shards {
         })
     }
 
-    /// The same for runs, whose records are in no tree yet: a stored key from `start` on before which they have
-    /// nothing of a keyspace.
+    /// Returns a stored key at or after `start` before which the runs contain no records of a
+    /// keyspace. This complements [`Shards::next_leaf`], because records in runs are not in the
+    /// Merkle tree yet.
     pub fn next_in_runs(
         &self,
         keyspace: KeyspaceId,
@@ -52,8 +53,8 @@ impl Shards {
         })
     }
 
-    /// The leaves of a keyspace's tree in `span` that are not empty, ascending, as the last
-    /// checkpoint left them.
+    /// Returns a keyspace's non-empty Merkle leaves in `span`, in ascending order, as of the last
+    /// checkpoint.
     pub fn leaves(&self, keyspace: u64, span: Span) -> Result<Vec<(u32, Leaf)>, DatabaseError> {
         guarded(|| {
             let start = tables::TreeKey::new(span.first, 0);
@@ -72,7 +73,8 @@ impl Shards {
         })
     }
 
-    /// Rebuilds leaves of a keyspace from their records; returns how many were wrong.
+    /// Rebuilds the given Merkle leaves of a keyspace from their records. Returns the number of
+    /// leaves that were wrong.
     pub fn rebuild_leaves(&self, keyspace: u64, places: &[u32]) -> Result<u64, DatabaseError> {
         let keys = places.iter().map(|place| tables::TreeKey::new(*place, keyspace));
         let keys: BTreeSet<tables::TreeKey> = keys.collect();
@@ -93,8 +95,8 @@ impl Shards {
         })
     }
 
-    /// Stored keys of tombstones from `start` on, ascending, up to `limit`, as the last checkpoint
-    /// left them.
+    /// Returns the stored keys of up to `limit` tombstones in ascending order, beginning at
+    /// `start`, as of the last checkpoint.
     pub fn tombstones(&self, start: &[u8], limit: usize) -> Result<Vec<Bytes>, DatabaseError> {
         guarded(|| {
             let mut found = Vec::new();
@@ -108,8 +110,9 @@ impl Shards {
         })
     }
 
-    /// Stored keys whose values' time was over at `now_ms`, and since when: in that order, after `after`, up
-    /// to `limit`, as the last checkpoint left them.
+    /// Returns the expiry times and stored keys of up to `limit` records that have expired by
+    /// `now_ms`, as of the last checkpoint. The results are ordered by expiry time and start after
+    /// `after`.
     pub fn ended(
         &self,
         after: Option<(u64, Vec<u8>)>,
@@ -133,7 +136,7 @@ impl Shards {
         })
     }
 
-    /// Tombstones in all.
+    /// Returns the total number of tombstones in all shards.
     pub fn tombstone_count(&self) -> Result<u64, DatabaseError> {
         guarded(|| {
             let mut sum = 0;

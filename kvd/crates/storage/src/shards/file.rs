@@ -1,4 +1,4 @@
-//! One file of the database: how it is opened, and how a checkpoint brings its part of a memtable into it.
+//! A single shard file: opening it, and flushing its part of a memtable during a checkpoint.
 
 use super::key_filter::{self, Keys};
 use super::runs::{self, RUNS, Runs};
@@ -16,20 +16,21 @@ use std::io;
 use std::ops::Deref;
 use std::sync::{Arc, Mutex, OnceLock, RwLock};
 
-/// Records brought into the table by one transaction, each of which may change a page of its own.
+/// The maximum number of records inserted into the table in one transaction. Each record may modify
+/// a different page.
 const PIECE_RECORDS: usize = 2048;
 
-/// One file. Closing it is guarded too: redb writes then, and a handle that has panicked once may
-/// panic again.
+/// An open shard file. Panics are also caught while it is closed, because redb writes on close and
+/// a handle that has panicked may panic again.
 pub(super) struct Shard {
     pub(super) database: Option<Database>,
     runs: RwLock<Runs>,
     pub(super) keys: Keys,
-    /// Its records as the last commit left them, so that a read need not begin a transaction. `None` in a copy
-    /// being made, and after an error.
+    /// A cached snapshot of the records as of the last commit, so that reads need not begin a
+    /// transaction. `None` in an unfinished compaction copy and after an error.
     view: RwLock<Option<Arc<View>>>,
-    /// Held while another view is made. Readers do not wait for that: a checkpoint stands back behind them, and may
-    /// be interrupted in it for long.
+    /// Held while a new view is created. Readers do not take this lock, because the low-priority
+    /// checkpoint thread may be preempted for a long time while holding it.
     renewing: Mutex<()>,
 }
 
@@ -44,7 +45,7 @@ impl Shard {
         }
     }
 
-    /// A space of it as it is now. The file is to be held longer than that.
+    /// Returns a current snapshot of a namespace. The shard must outlive the snapshot.
     pub(super) fn view(&self, space: Space) -> Result<Arc<View>, DatabaseError> {
         match &*read(&self.view) {
             Some(view) if space == Space::Records => Ok(Arc::clone(view)),
@@ -52,7 +53,8 @@ impl Shard {
         }
     }
 
-    /// Ends a transaction that may have changed records or runs: from here on readers see that.
+    /// Commits a transaction that may have changed records or runs, and makes the changes visible
+    /// to readers.
     pub(super) fn commit(
         &self,
         transaction: WriteTransaction,
@@ -66,21 +68,23 @@ impl Shard {
     }
 
     fn renew_view(&self) -> Result<(), DatabaseError> {
-        let _renewing = lock(&self.renewing); // of two commits the later one's stays
+        let _renewing = lock(&self.renewing); // the view of the later commit must win
         let view = View::of(self, Space::Records);
         let (view, outcome) =
             view.map_or_else(|it| (None, Err(it)), |it| (Some(Arc::new(it)), Ok(())));
         let before = std::mem::replace(&mut *write(&self.view), view);
-        drop(before); // not under the lock
+        drop(before); // drop the old view outside the lock
         outcome
     }
 
-    /// Its runs, the newest first. To be had before a transaction begins that reads them.
+    /// Returns the shard's runs, newest first. Call this before beginning a transaction that reads
+    /// them.
     pub(super) fn runs(&self) -> Runs {
         Arc::clone(&read(&self.runs))
     }
 
-    /// Begins a transaction that writes records into its table. Whatever gets there by another way is not found.
+    /// Begins a transaction that writes records to the table and adds their keys to the key filter.
+    /// Lookups would miss records written in any other way.
     pub(super) fn begin_with<'a>(
         &self,
         records: impl Iterator<Item = bulk::Entry<'a>>,
@@ -91,7 +95,7 @@ impl Shard {
         })
     }
 
-    /// Brings in what a memtable has for it.
+    /// Flushes the entries of a memtable that belong to this shard.
     pub(super) fn take_in(
         &self,
         (memtable, index): (&Memtable, usize),
@@ -103,7 +107,8 @@ impl Shard {
         let brought = part(memtable, Space::Records, index).count();
         self.keys.read_on(&self.begin_read()?.open_table(tables::RECORDS)?, brought)?;
         let mut run = self.run_for(brought as u64)?;
-        // Without runs the table tells how many records there are, after a crash between two pieces too.
+        // Without runs, the table length is the record count, even after a crash between two
+        // transactions.
         let tells_itself = run.is_none() && self.runs().is_empty();
         loop {
             let mut transaction = if let Some(run) = &mut run {
@@ -150,7 +155,7 @@ impl Deref for Shard {
     type Target = Database;
 
     fn deref(&self) -> &Database {
-        self.database.as_ref().expect("it is taken out only to be closed")
+        self.database.as_ref().expect("the database is taken only when the shard is closed")
     }
 }
 
@@ -159,11 +164,11 @@ impl Drop for Shard {
         let view = write(&self.view).take();
         let database = self.database.take();
         let closed = guarded(|| {
-            drop((view, database)); // in this order
+            drop((view, database)); // the view must be dropped first
             Ok(())
         });
         if let Err(error) = closed {
-            tracing::error!(%error, "closing a file of the database failed");
+            tracing::error!(%error, "failed to close a database file");
         }
     }
 }
@@ -195,17 +200,18 @@ pub(super) fn open_shard(
     };
     let file = disk.open(name).map_err(refused)?;
     if is_new {
-        // A first start that was cut short may have left half a file.
+        // An interrupted first start may have left a partially written file.
         file.set_len(0).map_err(refused)?;
     } else if file.len().map_err(refused)? == 0 {
         return Err(ShardError::Missing(name.to_owned()));
     }
-    // What a killed process wrote and did not sync is in the page cache, where redb would take it
-    // for durable, and build on it over pages that the last durable state still needs: a power cut
-    // before the next sync then leaves neither.
+    // A killed process may have left unsynced writes in the page cache. redb would consider them
+    // durable and overwrite pages that the last durable state still needs. A power failure before
+    // the next sync would then destroy both states.
     file.sync().map_err(refused)?;
     if !is_trusted {
-        // And what a sync that failed left there is taken for durable though it was synced since.
+        // Pages from a failed sync are marked clean, so the sync above did not write them. Evict
+        // them.
         file.forget_cached().map_err(refused)?;
     }
     let open = || -> Result<Shard, DatabaseError> {
@@ -215,14 +221,14 @@ pub(super) fn open_shard(
         let path = format!("{}/{name}", disk.place());
         builder.set_repair_callback(move |repair| {
             if repair.progress() == 0.0 {
-                tracing::warn!("{path} was not closed cleanly: checking the whole file first");
+                tracing::warn!("{path} was not closed cleanly; checking the entire file before opening it");
             }
         });
         let backend = Backend { file, first_error: Arc::clone(first_error) };
         let mut database = Shard::new(builder.create_with_backend(backend)?);
         let is_old = !is_new && tables::is_old(&database.begin_read()?)?;
         let mut transaction = database.begin_write()?;
-        // A compaction opens files too, and then there may be nothing to write for long.
+        // Compaction also opens files, and the next commit may be a long time away.
         transaction.set_quick_repair(true);
         match is_old {
             true => tables::upgrade(&transaction)?,

@@ -17,26 +17,31 @@ use redb::ReadableTableMetadata;
 use std::ops::Bound;
 use std::sync::{Arc, Mutex};
 
-/// A filter takes one part in so many of the cache, at most; so does the next one, while it is made.
+/// A key filter uses at most the cache size divided by this value. Its successor uses as much again
+/// while it is being built.
 pub(super) const CACHE_PART: usize = 16;
 
-/// Records of the table that are read for each that a checkpoint brings. They lie a dozen to a page.
+/// The number of table records scanned for the filter per record flushed. A page holds about a
+/// dozen records.
 const READ_A_RECORD: usize = 4;
 
-/// The keys of one table. Changed by the thread that writes the table, and by no other.
+/// The Bloom filter over one table's keys. Only the thread that writes the table modifies it.
 #[derive(Default)]
 pub(super) struct Keys {
     bytes_max: usize,
-    /// It has every key of the table; `None`: none is finished yet.
+    /// The complete filter, which contains every key in the table. `None` until the first filter
+    /// has been built.
     filter: ArcSwapOption<SharedFilter>,
     next: Mutex<Next>,
 }
 
-/// The filter that is to follow.
+/// The construction state of the next filter.
 enum Next {
-    /// The last one was made for so many keys, and so many were added since: others may have gone meanwhile.
+    /// No filter is being built. The current one was sized for `capacity` keys, and `added` keys
+    /// have been added since, although others may have been removed.
     Later { made_for: usize, added: usize },
-    /// It has the keys up to this one, and all that were added since it was begun.
+    /// A filter is being built. It contains the table's keys up to `through`, and all keys added
+    /// since construction began.
     Begun { filter: Arc<SharedFilter>, made_for: usize, through: Option<Vec<u8>> },
 }
 
@@ -47,17 +52,19 @@ impl Default for Next {
 }
 
 impl Keys {
-    /// Nothing is known of them yet.
+    /// Creates the state for a table that has no filter yet.
     pub(super) fn new(bytes_max: usize) -> Self {
         Self { bytes_max, ..Self::default() }
     }
 
-    /// To be had after a transaction has begun: an earlier filter may lack what that sees.
+    /// Returns the complete filter, if there is one. Call this after beginning a transaction,
+    /// because an earlier filter may lack keys that the transaction sees.
     pub(super) fn filter(&self) -> Option<Arc<SharedFilter>> {
         self.filter.load_full()
     }
 
-    /// A key goes into the table. To be told before that is committed.
+    /// Adds a key that is being written to the table. Must be called before that write is
+    /// committed.
     pub(super) fn add(&self, key: &[u8]) {
         let hash = hash(key);
         let is_new = self.filter.load().as_ref().is_some_and(|filter| filter.add(hash));
@@ -67,11 +74,11 @@ impl Keys {
         }
     }
 
-    /// Works at the next filter, if one is due, before so many records are `brought`. All that was added is in
-    /// this table.
+    /// Continues building the next filter, if one is needed, before `flushed_records` records are
+    /// flushed. `table` must contain every key added so far.
     pub(super) fn read_on(&self, table: &OpenTable, brought: usize) -> Result<(), DatabaseError> {
         let (mut next, keys) = (lock(&self.next), table.len()? as usize + brought);
-        // By the table too: to a filter that is overfull no key seems new.
+        // Check the table size too, because an overfull filter reports no key as new.
         if matches!(*next, Next::Later { made_for, added } if added.max(keys / 2) >= made_for) {
             let filter = Arc::new(SharedFilter::new(keys, self.bytes_max));
             *next = Next::Begun { filter, made_for: keys, through: None };
@@ -81,7 +88,8 @@ impl Keys {
         for (read, entry) in table.range::<&[u8]>((start, Bound::Unbounded))?.enumerate() {
             let (key, value) = entry?;
             filter.add(hash(key.value()));
-            // Going on after a key with a flipped bit would pass over others, and hide them.
+            // Never resume from a corrupt key, which could skip other keys and hide them from
+            // lookups.
             let is_whole =
                 || !record::derive(key.value(), &Bytes::copy_from_slice(value.value())).is_damaged;
             if read >= READ_A_RECORD * brought && is_whole() {

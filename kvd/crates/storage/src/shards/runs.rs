@@ -1,9 +1,11 @@
-//! Sorted runs in a file of the database. A checkpoint that brings in few records among many would write
-//! almost a page for each; so it writes them side by side, as a run, and when runs have come to be many
-//! records they are merged into the table together, many to a page. (O'Neil et al., "The Log-Structured
-//! Merge-Tree", 1996, with two levels.)
+//! The sorted runs of a shard.
 //!
-//! What a run has of a key is newer than what older runs and the table have.
+//! Inserting a few records into a large table writes almost one page per record. A checkpoint
+//! therefore writes them contiguously, as a run. When enough runs have accumulated, they are merged
+//! into the table together, so that many records share each page write. This is a two-level LSM
+//! tree (O'Neil et al., "The Log-Structured Merge-Tree", 1996).
+//!
+//! A record in a run supersedes the records for the same key in older runs and in the table.
 
 use super::tables::{Lying, RECORDS};
 use super::view::View;
@@ -24,46 +26,51 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Run and block → block; in place of block 0 the head, which is written last.
+/// The table that maps a run number and block number to a block. Block 0 holds the run's header,
+/// which is written last.
 pub(super) const RUNS: TableDefinition<'static, u64, &[u8]> = TableDefinition::new("runs");
 
-/// Bytes of records in one transaction, about.
+/// The approximate size of the records written to a run in one transaction.
 const PIECE_BYTES: usize = 2 * 1024 * 1024;
 
-/// Records are brought into the table once they are one part in so many of those there: then several share each
-/// page that is written.
+/// Records are merged into the table once their number reaches the table's record count divided by
+/// this value. Several records then share each page write.
 const MERGED_PART: u64 = 2;
 
-/// Runs of a file, at most, before they are merged: a read looks at the filter of each. With half as many a page of the
-/// table is written for every third record among ten million.
+/// The number of runs in a shard that triggers a merge. It is limited because a read checks every
+/// run's filter. With half this limit and ten million keys, a merge would write one table page for
+/// every three records.
 const RUNS_MAX: usize = 32;
 
-/// Records in runs of a file, at most: who compares copies waits until they are merged. That takes its time by
-/// the pages written, and among ten million keys a quarter as many records would touch most of them too.
+/// The number of records in a shard's runs that triggers a merge. It is limited because
+/// anti-entropy waits for the merge. Merge time depends on the pages written, and with ten million
+/// keys, a quarter as many records would also modify most pages.
 const RECORDS_MAX: u64 = 1024 * 1024;
 
-/// So long what is derived from records may be behind, at most, while nobody asks for it.
+/// The age of the oldest run that triggers a merge. It bounds how stale the derived tables can
+/// become if no caller requests a merge.
 const RUN_AGE_MAX: Duration = Duration::from_secs(300);
 
-/// Records merged into the table by one transaction: a few to a page. In unit tests a merge is to have several too.
+/// The number of records merged into the table in one transaction. Unit tests use a small value so
+/// that their merges also need several transactions.
 pub const MERGED_AT_ONCE: usize = if cfg!(test) { 64 } else { 4096 };
 
-/// The table of blocks, open.
+/// A read-only handle to the table of run blocks.
 pub(super) type Blocks = ReadOnlyTable<u64, &'static [u8]>;
 
 /// A range of stored keys.
 pub(super) type Range<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 
-/// One run.
+/// A sorted run stored in a shard.
 #[derive(Debug)]
 pub(super) struct Run {
     number: u32,
     pub(super) head: Head,
-    /// When it was written, or found.
+    /// The time at which the run was written, or loaded at startup.
     since: Instant,
 }
 
-/// Those of a file, the newest first.
+/// The runs of one shard, newest first.
 pub(super) type Runs = Arc<Vec<Arc<Run>>>;
 
 fn place(run: u32, block: usize) -> u64 {
@@ -71,16 +78,16 @@ fn place(run: u32, block: usize) -> u64 {
 }
 
 fn damaged() -> DatabaseError {
-    DatabaseError::Corrupted("a block of a run is damaged".into())
+    DatabaseError::Corrupted("corrupt block in a sorted run".into())
 }
 
-/// The runs in a file.
+/// Loads the headers of all complete runs in a shard.
 pub(super) fn load(blocks: &Blocks) -> Result<Runs, DatabaseError> {
     let (mut runs, mut from) = (Vec::new(), 0);
     while let Some(entry) = blocks.range(from..)?.next() {
         let (at, head) = entry?;
         let number = (at.value() >> 32) as u32;
-        // One without a head was not finished: it is still in the log.
+        // A run without a header is unfinished, and its records are still in the log.
         if at.value() == place(number, 0) {
             let head = Head::decode(head.value()).ok_or_else(damaged)?;
             runs.push(Arc::new(Run { number, head, since: clock::now() }));
@@ -92,11 +99,12 @@ pub(super) fn load(blocks: &Blocks) -> Result<Runs, DatabaseError> {
     Ok(Arc::new(runs))
 }
 
-/// A run being written, by pieces.
+/// Writes a new run over several transactions.
 pub(super) struct Writing {
     number: u32,
     writer: Writer,
-    /// Counted now, and not when it is merged: until then room that was overwritten would not be known of.
+    /// The change in live bytes per segment. It is counted when the run is written, because dead
+    /// bytes would otherwise stay unknown until the merge.
     lying: Lying,
 }
 
@@ -107,7 +115,8 @@ impl Writing {
         Ok(Self { number, writer: Writer::default(), lying: Lying::default() })
     }
 
-    /// Writes a piece of it, over what there is by now.
+    /// Writes the next batch of records to the run. `before` is a view of the records that they
+    /// supersede.
     pub(super) fn write<'a>(
         &mut self,
         transaction: &WriteTransaction,
@@ -128,7 +137,7 @@ impl Writing {
         Ok(())
     }
 
-    /// Writes the rest: from this transaction on it is there.
+    /// Writes the last block and the header. The run exists once this transaction commits.
     pub(super) fn finish(self, transaction: &WriteTransaction) -> Result<Run, DatabaseError> {
         self.lying.write(transaction)?;
         let (last, head) = self.writer.finish();
@@ -140,8 +149,8 @@ impl Writing {
 }
 
 impl Run {
-    /// What it has of a key; an empty record: the key is gone. A block that is not there was merged
-    /// meanwhile, and is in the table.
+    /// Looks up a key in this run. An empty record marks a removed key. A missing block means that
+    /// the run has been merged in the meantime, so its records are in the table.
     pub(super) fn get(&self, blocks: &Blocks, key: &[u8]) -> Result<Option<Bytes>, DatabaseError> {
         let Some(block) = self.head.block_of(key) else { return Ok(None) };
         let Some(block) = blocks.get(place(self.number, block + 1))? else { return Ok(None) };
@@ -149,7 +158,7 @@ impl Run {
         Ok(block.get(key).map(Bytes::copy_from_slice))
     }
 
-    /// What it has in a range, in this order.
+    /// Iterates over the run's records in a range, in the given order.
     fn records<'a>(
         &self,
         blocks: &'a Blocks,
@@ -184,7 +193,7 @@ impl Run {
         })
     }
 
-    /// What it has in a range of what is wanted, up to `limit` records.
+    /// Scans a range of the run for up to `limit` records that match the filter.
     pub(super) fn scan_chunk(
         &self,
         blocks: &Blocks,
@@ -207,8 +216,8 @@ impl Run {
     }
 }
 
-/// Through which key these runs have nothing of what is wanted in a range but, perhaps, under that key; `None`: they
-/// have nothing.
+/// Returns a key in `range` before which these runs contain no matching record, or `None` if they
+/// contain no matching record in the range.
 pub(super) fn next(
     (runs, blocks): (&Runs, &Blocks),
     range: Range<'_>,
@@ -236,7 +245,7 @@ fn contains((start, end): Range<'_>, key: &[u8]) -> bool {
         }
 }
 
-/// The records of a block.
+/// Reads all records of a block.
 fn read(blocks: &Blocks, at: u64) -> Result<Vec<(Bytes, Bytes)>, DatabaseError> {
     let Some(stored) = blocks.get(at)? else { return Ok(Vec::new()) };
     let bytes = Bytes::copy_from_slice(stored.value());
@@ -244,7 +253,8 @@ fn read(blocks: &Blocks, at: u64) -> Result<Vec<(Bytes, Bytes)>, DatabaseError> 
     Ok(block.records().map(|(key, value)| (bytes.slice_ref(key), bytes.slice_ref(value))).collect())
 }
 
-/// The next records after a key of all these runs together, the newest of each key, up to `limit`.
+/// Returns up to `limit` records that follow the key `after` in the union of these runs, keeping
+/// only the newest record of each key.
 fn merged(
     blocks: &Blocks,
     runs: &[Arc<Run>],
@@ -254,7 +264,7 @@ fn merged(
     let start = after.map_or(Bound::Unbounded, Bound::Excluded);
     let records = |run: &Arc<Run>| run.records(blocks, (start, Bound::Unbounded), Order::Ascending);
     let mut records: Vec<_> = runs.iter().map(records).collect();
-    // The least key first, and of the same key the newest run.
+    // The heap yields the smallest key first and, for equal keys, the newest run first.
     let mut next = BinaryHeap::with_capacity(runs.len());
     for (run, records) in records.iter_mut().enumerate() {
         if let Some(record) = records.next() {
@@ -277,7 +287,8 @@ fn merged(
     Ok(found)
 }
 
-/// What these runs have elsewhere in the log than the table that the transaction writes.
+/// Returns the change in live bytes per segment that these runs cause, relative to the record table
+/// in `transaction`.
 pub(super) fn lying_over(
     runs: &Runs,
     blocks: &Blocks,
@@ -298,45 +309,48 @@ pub(super) fn lying_over(
     }
 }
 
-/// How far the runs of a file have been merged into its table of records.
+/// The progress of merging a shard's runs into its record table.
 #[derive(Debug)]
 pub struct Merging {
-    /// The file.
+    /// The index of the shard.
     pub index: usize,
-    /// The newest of them: what comes later is for the next time.
+    /// The number of the newest run in this merge. Later runs are left for the next merge.
     newest: u32,
-    /// Up to this key.
+    /// The last key merged so far.
     through: Option<Bytes>,
     records: u64,
 }
 
 impl Merging {
-    /// What the next piece may take of the disk, bytes: each record may have a page written anew, and there are those
-    /// above.
+    /// Returns the maximum disk space that the next merge step may need, in bytes. Each record may
+    /// cause a leaf page and its share of branch pages to be rewritten.
     pub fn bytes_max(&self) -> u64 {
         const PAGES_BYTES: u64 = 2 * 4096;
         self.records.min(MERGED_AT_ONCE as u64) * PAGES_BYTES
     }
 }
 
-/// Records that were brought into the table, in key order; an empty one was taken away.
+/// The records written to the table by one merge step, in key order. An empty record marks a
+/// removed key.
 pub type Merged = Vec<(Bytes, Bytes)>;
 
 impl Shard {
-    /// The run that so many records are to become; `None`: they go into the table at once.
+    /// Starts a new run for a flush of `records` records, or returns `None` if they should be
+    /// written directly to the table.
     pub(super) fn run_for(&self, records: u64) -> Result<Option<Writing>, DatabaseError> {
         let transaction = self.begin_read()?;
         let is_much = || -> Result<bool, DatabaseError> {
             Ok(records * MERGED_PART >= transaction.open_table(RECORDS)?.len()?)
         };
-        // Over runs nothing may get into the table: they would hide it.
+        // Never write to the table while runs exist, because the runs would shadow the newer
+        // records.
         if records == 0 || (self.runs().is_empty() && is_much()?) {
             return Ok(None);
         }
         Writing::begin(&transaction.open_table(RUNS)?).map(Some)
     }
 
-    /// Whether its runs should be merged into the table.
+    /// Returns whether the shard's runs should be merged into its table.
     pub(super) fn is_to_merge(&self) -> Result<bool, DatabaseError> {
         let runs = self.runs();
         let Some(oldest) = runs.last() else { return Ok(false) };
@@ -350,31 +364,33 @@ impl Shard {
         Ok(records * MERGED_PART >= self.begin_read()?.open_table(RECORDS)?.len()?)
     }
 
-    /// Whether it has more runs than reads should have to look into.
+    /// Returns whether the shard has more runs than reads should have to check.
     pub(super) fn is_behind(&self) -> bool {
         self.runs().len() >= 2 * RUNS_MAX
     }
 
-    /// Begins to merge the runs there are.
+    /// Starts a merge of the shard's current runs. Returns `None` if there are no runs.
     pub(super) fn merging(&self, index: usize) -> Option<Merging> {
         let runs = self.runs();
         let records = runs.iter().map(|run| run.head.records).sum();
         Some(Merging { index, newest: runs.first()?.number, through: None, records })
     }
 
-    /// Brings the next records of these runs into the table; returns them, and whether that was all and the runs
-    /// are gone. A crash in between costs nothing: it is begun again, and writes the same.
+    /// Merges the next batch of records from the runs into the table. Returns those records, and
+    /// whether the merge is complete and the runs have been deleted.
+    ///
+    /// A crash during a merge is harmless, because the restarted merge writes the same records.
     pub(super) fn merge(&self, merging: &mut Merging) -> Result<(Merged, bool), DatabaseError> {
         let all = self.runs();
         let runs: Vec<_> = all.iter().filter(|run| run.number <= merging.newest).cloned().collect();
         let blocks = self.begin_read()?.open_table(RUNS)?;
         if runs.is_empty() {
-            return Ok((Vec::new(), true)); // they were merged for somebody else
+            return Ok((Vec::new(), true)); // another merge has already covered these runs
         }
         let records = merged(&blocks, &runs, merging.through.as_deref(), MERGED_AT_ONCE)?;
         let is_last = records.len() < MERGED_AT_ONCE;
         let pairs = records.iter().map(|(key, value)| (&key[..], &value[..]));
-        let (mut transaction, _) = self.begin_with(pairs)?; // it was counted when the runs were written
+        let (mut transaction, _) = self.begin_with(pairs)?; // live bytes were counted with the runs
         transaction.set_quick_repair(true);
         if is_last {
             let mut blocks = transaction.open_table(RUNS)?;

@@ -1,7 +1,8 @@
-//! What a file of the database holds, and how one transaction changes it: records, and what is
-//! derived from them, the leaves of the Merkle tree, the list of tombstones, and when values end. All change with
-//! the records they are derived from, in the same transaction, by what the record was and what it
-//! is now: so replaying a log that was applied already changes nothing.
+//! The tables of a shard, and the code that updates them in a transaction.
+//!
+//! The Merkle leaves, the tombstone index and the expiry index are derived from the records. They
+//! are updated in the same transaction as the records, from the difference between the old and the
+//! new record. Replaying an already applied log therefore changes nothing.
 
 use super::DatabaseError;
 use super::bulk::{self, Entry, Method};
@@ -18,17 +19,18 @@ type Bytewise = TableDefinition<'static, &'static [u8], &'static [u8]>;
 
 pub(super) const RECORDS: Bytewise = TableDefinition::new("records");
 pub(super) const HINTS: Bytewise = TableDefinition::new("hints");
-/// Place and keyspace → leaf.
+/// The table that maps a leaf index and a keyspace ID to a Merkle leaf.
 pub(super) const TREE: Bytewise = TableDefinition::new("tree");
-/// Stored keys of records that are tombstones and nothing else.
+/// The index of stored keys whose records contain only tombstones.
 pub(super) const TOMBSTONES: TableDefinition<'static, &[u8], ()> =
     TableDefinition::new("tombstones");
-/// When the last value of a record ends (Unix milliseconds), and its stored key.
+/// The expiry index. Each key is the time at which a record's last value expires, in Unix
+/// milliseconds, followed by the record's stored key.
 pub(super) const ENDS: TableDefinition<'static, &[u8], ()> = TableDefinition::new("ends");
-/// Segment of the log → bytes of the entries there of records and hints that lie in it.
+/// The table that maps a log segment number to the total size of its live record and hint entries.
 pub(super) const SEGMENTS: TableDefinition<'static, u64, u64> = TableDefinition::new("segments");
 
-/// The table of a space.
+/// Returns the definition of the table that stores a namespace.
 pub(super) fn table(space: Space) -> Bytewise {
     match space {
         Space::Records => RECORDS,
@@ -36,18 +38,18 @@ pub(super) fn table(space: Space) -> Bytewise {
     }
 }
 
-/// Bytes of a leaf's key before the keyspace id: its place, as the top bits of a token, so that a
-/// leaf is in the same file as its records.
+/// The length of the leaf index at the start of a Merkle leaf's key. The index is aligned like the
+/// top bits of a token, so that a leaf is in the same shard as its records.
 const PLACE_BYTES: usize = 4;
 const TREE_KEY_BYTES: usize = PLACE_BYTES + 8;
 const PLACE_SHIFT: u32 = 32 - LEAF_BITS;
 
-/// The key of a leaf.
+/// The key of a Merkle leaf in the [`TREE`] table.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct TreeKey(pub(super) [u8; TREE_KEY_BYTES]);
 
 impl TreeKey {
-    /// Of leaf `place` of a keyspace.
+    /// Creates the key for the leaf with the given index in a keyspace.
     pub(super) fn new(place: u32, keyspace: u64) -> Self {
         let mut key = [0; TREE_KEY_BYTES];
         key[..PLACE_BYTES].copy_from_slice(&(place << PLACE_SHIFT).to_be_bytes());
@@ -55,26 +57,26 @@ impl TreeKey {
         Self(key)
     }
 
-    /// Of the leaf a record belongs to.
+    /// Returns the key of the leaf that covers a record.
     fn of(stored_key: &[u8]) -> Option<Self> {
         let (token, keyspace, _) = record::parse_key(stored_key)?;
         Some(Self::new(Span::leaf_of(token).first, keyspace.0))
     }
 
-    /// Place and keyspace of a stored leaf's key.
+    /// Parses a stored leaf key into its leaf index and keyspace ID.
     pub(super) fn parse(mut key: &[u8]) -> Option<(u32, u64)> {
         let place = key.try_get_u32().ok()? >> PLACE_SHIFT;
         Some((place, key.try_get_u64().ok()?))
     }
 }
 
-/// A stored leaf.
+/// Parses the stored value of a Merkle leaf.
 pub(super) fn parse_leaf(mut value: &[u8]) -> Option<Leaf> {
     Some(Leaf { sum: value.try_get_u128().ok()?, records: value.try_get_u64().ok()? })
 }
 
-/// The first leaf in `span` that may hold something of a keyspace. Among too many of others it ends
-/// before it knows, with the leaf it got to.
+/// Returns the first leaf in `span` that may contain records of a keyspace. After examining too
+/// many leaves of other keyspaces, it stops early and returns the leaf that it has reached.
 pub(super) fn next_leaf(
     tree: &impl ReadableTable<&'static [u8], &'static [u8]>,
     keyspace: u64,
@@ -90,12 +92,12 @@ pub(super) fn next_leaf(
     Ok(None)
 }
 
-/// The key in [`ENDS`].
+/// Builds a key for the [`EXPIRIES`] table.
 pub(super) fn end_key(ends_ms: u64, stored_key: &[u8]) -> Vec<u8> {
     [&ends_ms.to_be_bytes()[..], stored_key].concat()
 }
 
-/// What [`end_key`] was made of.
+/// Parses a key built by [`expiry_key`].
 pub(super) fn parse_end(mut key: &[u8]) -> Option<(u64, Bytes)> {
     let ends_ms = key.try_get_u64().ok()?;
     Some((ends_ms, Bytes::copy_from_slice(key)))
@@ -108,7 +110,7 @@ fn leaf_bytes(leaf: Leaf) -> [u8; 24] {
     bytes
 }
 
-/// Makes every table, so that a reader finds it.
+/// Creates all tables, so that read transactions can open them.
 pub(super) fn create(transaction: &WriteTransaction) -> Result<(), DatabaseError> {
     transaction.open_table(RECORDS)?;
     transaction.open_table(HINTS)?;
@@ -120,12 +122,12 @@ pub(super) fn create(transaction: &WriteTransaction) -> Result<(), DatabaseError
     Ok(())
 }
 
-/// Whether an older kvd made the file: it lacks what is derived from records.
+/// Returns whether the file was created by an older release and lacks the derived tables.
 pub(super) fn is_old(transaction: &ReadTransaction) -> Result<bool, DatabaseError> {
     Ok(!transaction.list_tables()?.any(|table| table.name() == TREE.name()))
 }
 
-/// Makes the tables that such a file lacks, and fills them from its records.
+/// Creates the tables that an older file lacks, and fills them from its records.
 pub(super) fn upgrade(transaction: &WriteTransaction) -> Result<(), DatabaseError> {
     create(transaction)?;
     let records = transaction.open_table(RECORDS)?;
@@ -144,22 +146,24 @@ pub(super) fn upgrade(transaction: &WriteTransaction) -> Result<(), DatabaseErro
     leaves.into_iter().try_for_each(|(key, leaf)| put_leaf(&mut tree, key, leaf))
 }
 
-/// How the leaves of one file change.
+/// The pending changes to one shard's Merkle leaves.
 #[derive(Default)]
 struct Changes {
-    /// By how much each grows; the sums wrap.
+    /// The amount to add to each leaf, using wrapping arithmetic.
     grown: BTreeMap<TreeKey, Leaf>,
-    /// Those a record was in that is damaged by now: what it counted for is not known.
+    /// The leaves that must be rebuilt, because a replaced record was corrupt and its original
+    /// digest is unknown.
     unknown: BTreeSet<TreeKey>,
 }
 
-/// By how many bytes what lies in each segment of the log grows, keys and heads of entries included.
+/// The change in live bytes for each log segment, including the keys and headers of the entries.
 #[derive(Default)]
-#[must_use = "what is not counted is given up"]
+#[must_use = "a segment whose live bytes are not recorded will be recycled"]
 pub(super) struct Lying(BTreeMap<u64, i64>);
 
 impl Lying {
-    /// What was in one place, if it was in the log, is in another.
+    /// Records that a key's record moved from the `old` to the `new` log location. `None` means
+    /// that the record is not in the log.
     pub(super) fn change(&mut self, key: &[u8], old: Option<Place>, new: Option<Place>) {
         for (place, sign) in [(old, -1), (new, 1)] {
             if let Some(place) = place {
@@ -169,7 +173,8 @@ impl Lying {
         }
     }
 
-    /// Counts it, in the transaction that changes the records.
+    /// Applies the changes to the [`SEGMENTS`] table. Must be called in the transaction that
+    /// changes the records.
     pub(super) fn write(self, transaction: &WriteTransaction) -> Result<(), DatabaseError> {
         let mut segments = transaction.open_table(SEGMENTS)?;
         for (segment, grown) in self.0.into_iter().filter(|(_, grown)| *grown != 0) {
@@ -187,8 +192,8 @@ fn derive(stored_key: &[u8], stored: &[u8]) -> Derived {
     record::derive(stored_key, &Bytes::copy_from_slice(stored))
 }
 
-/// Writes records of one file; an empty one is taken away. Returns what then lies elsewhere in the log than the table
-/// had it.
+/// Writes records to one shard and updates the derived tables. An empty record removes its key.
+/// Returns the resulting change in live bytes per segment.
 pub(super) fn write_records(
     transaction: &WriteTransaction,
     records: &[Entry<'_>],
@@ -223,7 +228,7 @@ pub(super) fn write_records(
         let was_tombstone = was.is_none_or(|was| was.is_tombstone || was.is_damaged);
         match is.is_some_and(|is| is.is_tombstone) {
             true => drop(tombstones.insert(key, ())?),
-            // Most records never were one: not looked for.
+            // Skip the lookup for the common case of a record that was not a tombstone.
             false if was_tombstone => drop(tombstones.remove(key)?),
             false => {}
         }
@@ -240,7 +245,7 @@ fn write_leaves(
     method: Method,
 ) -> Result<(), DatabaseError> {
     let mut leaves = Vec::with_capacity(changes.grown.len());
-    // A record that only moved in the log changes none.
+    // A record that was only relocated in the log does not change its leaf.
     let is_changed = |(key, grown): &(&TreeKey, &Leaf)| {
         **grown != Leaf::default() || changes.unknown.contains(key)
     };
@@ -262,7 +267,7 @@ fn write_leaves(
     bulk::write(tree, &leaves.collect::<Vec<_>>(), method, |_, _| Ok(()))
 }
 
-/// A leaf built from its records.
+/// Computes a Merkle leaf from its records.
 fn build_leaf(
     records: &impl ReadableTable<&'static [u8], &'static [u8]>,
     key: TreeKey,
@@ -293,7 +298,7 @@ fn put_leaf(
     Ok(())
 }
 
-/// Writes hints of one file; an empty one is taken away.
+/// Writes hints to one shard. An empty hint removes its key.
 pub(super) fn write_hints<'a>(
     transaction: &WriteTransaction,
     hints: impl Iterator<Item = (&'a [u8], &'a [u8])>,
@@ -310,7 +315,8 @@ pub(super) fn write_hints<'a>(
     lying.write(transaction)
 }
 
-/// Rebuilds leaves from their records; returns how many were wrong.
+/// Rebuilds the given Merkle leaves from their records. Returns the number of leaves that were
+/// wrong.
 pub(super) fn rebuild_leaves(
     transaction: &WriteTransaction,
     keys: &BTreeSet<TreeKey>,

@@ -1,4 +1,4 @@
-//! Runs and tables together against a plain map.
+//! Model-based tests that compare the runs and tables with a plain map.
 
 use super::{Copy, SHARDS, Shards, shard_of};
 use crate::disk::RealDisk;
@@ -22,17 +22,18 @@ use tempfile::TempDir;
 
 const KEYSPACES: [KeyspaceId; 2] = [KeyspaceId(1), KeyspaceId(2)];
 
-/// Keys; one in eight is in a keyspace of its own.
+/// The number of keys in the model. Every eighth key is in a second keyspace.
 const KEYS: u16 = 600;
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// A memtable with new states of some keys: how long each value is, or `None` where it goes.
+    /// Flushes a memtable with these writes. Each has a key number and a value length, or `None`
+    /// for a removal.
     Checkpoint(Vec<(u16, Option<u16>)>),
     Merge {
         pieces: usize,
     },
-    /// Each file is written anew, while some keys change.
+    /// Compacts every shard while these writes are flushed.
     Compact(Vec<(u16, Option<u16>)>),
     Reopen,
 }
@@ -54,7 +55,7 @@ fn stored_key(number: u16) -> Bytes {
     record::stored_key(&key).into()
 }
 
-/// What the database is given for a key that was written as the `version`th thing of all.
+/// Returns the database entry for a key's write with the sequence number `version`.
 fn stored(key: &Bytes, version: u64, length: u16) -> Bytes {
     let dot = Dot { actor: Actor(7), counter: Counter(version) };
     let mut clock = Clock::new();
@@ -71,7 +72,7 @@ struct Model {
     records: BTreeMap<Bytes, Bytes>,
     writes: u64,
     memtables: u64,
-    /// Steps that left runs.
+    /// The number of steps after which runs existed.
     had_runs: usize,
 }
 
@@ -143,7 +144,7 @@ impl Model {
             }
             Step::Reopen => {
                 let elsewhere = tempfile::tempdir().unwrap();
-                self.shards = open(&elsewhere, true); // two handles of a file may not meet
+                self.shards = open(&elsewhere, true); // close the files before reopening them
                 self.shards = open(&self.dir, false);
             }
         }
@@ -163,7 +164,7 @@ impl Model {
                 *lying.entry(place.segment).or_default() += entry_bytes(key.len(), place.length);
             }
         }
-        assert_eq!(self.shards.lying().unwrap(), lying, "else it is given up, or kept for nothing");
+        assert_eq!(self.shards.lying().unwrap(), lying, "wrong live bytes would lose or leak a segment");
         for wanted in [ScanFilter::All, ScanFilter::Prefix(KEYSPACES[1], b"")] {
             let (mut from, mut found) = (Vec::new(), Vec::new());
             loop {
@@ -188,7 +189,7 @@ impl Model {
             let next = leaf.into_iter().chain(in_runs.map(|key| key.to_vec())).min();
             let is_known =
                 first.is_none_or(|(key, _)| next.is_some_and(|next| next[..] <= key[..]));
-            assert!(is_known, "a scan would pass over it");
+            assert!(is_known, "a scan would skip this record");
         }
         let keys = (self.records.keys().next().unwrap(), self.records.keys().nth(40).unwrap());
         let down = self.shards.walk((keys.0, keys.1), Order::Descending, (99, 1 << 20)).unwrap();
@@ -197,7 +198,7 @@ impl Model {
         assert!(expected.eq(found.map(|(key, value)| (key, value))));
     }
 
-    /// With all runs merged the tree is that of the records.
+    /// Merges all runs and checks that the Merkle tree matches the records.
     fn check_tree(&self) {
         self.shards.merge_all().unwrap();
         for keyspace in KEYSPACES {
@@ -223,7 +224,7 @@ fn without_runs_records_are_counted_in_the_table() {
         let (key, value) = (key.clone(), value.clone());
         memtable.insert(Entry::Record { space: Space::Records, key, value });
     }
-    // As when a crash left some of a memtable in the table, and not how many that makes.
+    // Simulates a crash that left part of a memtable in the table without an updated record count.
     model.shards.checkpoint(&memtable, 9, [0; SHARDS]).unwrap();
     assert_eq!(model.shards.records().unwrap(), model.counts());
 }
@@ -232,7 +233,7 @@ fn without_runs_records_are_counted_in_the_table() {
 fn the_filter_of_a_growing_table_has_all_its_keys_and_few_others() {
     let mut model = Model::new();
     model.make(Step::Reopen);
-    // Each filter takes several checkpoints to make, and keys come in behind where it has got to.
+    // Each filter takes several checkpoints to build, and new keys arrive behind its scan position.
     for first in (KEYS..8 * KEYS).step_by(100) {
         model.bring_in((first..first + 100).map(|key| (key, Some(9))), None);
         model.shards.merge_all().unwrap();
@@ -259,7 +260,7 @@ fn tells_most_new_keys(model: &Model) {
         filter.unwrap().may_have(run::hash(key))
     };
     let wrongly = (50_000..51_000).map(stored_key).filter(seems_there).count();
-    assert!(wrongly < 150, "{wrongly} of 1,000");
+    assert!(wrongly < 150, "{wrongly} false positives in 1,000 lookups");
 }
 
 proptest! {

@@ -1,4 +1,4 @@
-//! A file of the database as it is at one moment: its table of records, and the runs over it.
+//! A consistent snapshot of a shard: its record table and the runs that shadow it.
 
 use super::runs::{Blocks, RUNS, Range, Runs};
 use super::tables::{self, table};
@@ -15,15 +15,18 @@ use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::sync::{Arc, OnceLock};
 
-/// After so many records in a row that are not wanted the tree is asked where there may be more.
+/// The number of consecutive non-matching records after which a scan uses the Merkle tree to skip
+/// ahead.
 const PASSED_OVER_MAX: usize = 64;
 
-/// One space of a file. What is freed in the file is not used again while it is held.
+/// A snapshot of one namespace of a shard. Pages freed in the file are not reused while the
+/// snapshot exists.
 pub(super) struct View {
-    /// Learned before the transaction began: those merged in between are in the table by then.
+    /// The runs, captured before the transaction began. Any run merged in between is visible in the
+    /// table.
     runs: Runs,
     blocks: OnceLock<Blocks>,
-    /// Of the keys in the table.
+    /// The Bloom filter over the table's keys.
     filter: Option<Arc<SharedFilter>>,
     table: OpenTable,
     transaction: ReadTransaction,
@@ -49,12 +52,12 @@ impl View {
         Ok(self.blocks.get_or_init(|| blocks))
     }
 
-    /// The record under a key.
+    /// Returns the record or pointer record stored under a key.
     pub(super) fn record(&self, key: &[u8]) -> Result<Option<Bytes>, DatabaseError> {
         let hash = run::hash(key);
         for run in self.runs.iter().filter(|run| run.head.may_have(hash)) {
             if let Some(found) = run.get(self.blocks()?, key)? {
-                return Ok(Some(found).filter(|record| !record.is_empty())); // else it is gone
+                return Ok(Some(found).filter(|record| !record.is_empty())); // an empty record marks a removed key
             }
         }
         if self.filter.as_ref().is_some_and(|filter| !filter.may_have(hash)) {
@@ -63,13 +66,13 @@ impl View {
         Ok(self.table.get(key)?.map(|found| Bytes::copy_from_slice(found.value())))
     }
 
-    /// Where in the log the record under a key is.
+    /// Returns the log location of a key's record, if the record is in the value log.
     pub(super) fn place(&self, key: &[u8]) -> Result<Option<Place>, DatabaseError> {
         Ok(self.record(key)?.and_then(|found| record::place(key, &found)))
     }
 
-    /// Records that are in some segments of the log, and where: up to `limit` after a key, or a few more. It takes a
-    /// look at every one.
+    /// Returns the keys and locations of the records after the key `after` that are stored in the
+    /// given log segments. The result may exceed `limit`. This scans every record.
     pub(super) fn lying_in(
         &self,
         segments: &BTreeSet<u64>,
@@ -91,8 +94,8 @@ impl View {
         Ok(lying)
     }
 
-    /// What there is in a range of what is wanted, up to `limit` records or about `bytes_max`; the range ends in
-    /// `last_leaf`.
+    /// Scans a range for records that match the filter, stopping at the record count or the
+    /// approximate byte size in `bounds`. `last_leaf` is the Merkle leaf in which the range ends.
     pub(super) fn scan_chunk(
         &self,
         (start, end): (&[u8], Bound<&[u8]>),
@@ -105,8 +108,8 @@ impl View {
         self.under_runs(older, range, (wanted, bounds.0), Order::Ascending)
     }
 
-    /// The records from stored key `low` on to `high`, which is above it, in this order: up to `limit`, or about
-    /// `bytes_max`.
+    /// Scans from `low` (inclusive) to `high` (exclusive) in the given order, stopping at `limit`
+    /// records or about `bytes_max` bytes. `high` must be greater than `low`.
     pub(super) fn walk(
         &self,
         (low, high): (&[u8], &[u8]),
@@ -132,7 +135,7 @@ impl View {
         self.under_runs(found, range, (ScanFilter::All, limit), order)
     }
 
-    /// What runs have in a range over what the table has.
+    /// Overlays the runs' records in a range on a chunk that was scanned from the table.
     fn under_runs(
         &self,
         older: ScanChunk,
@@ -194,7 +197,8 @@ impl View {
         Ok(found)
     }
 
-    /// Where after `key` records of a keyspace may be in the table, through `last_leaf`, as its tree says.
+    /// Uses the Merkle tree to find the next position after `key` at which the table may contain
+    /// records of a keyspace, up to and including `last_leaf`.
     fn further(
         &self,
         keyspace: u64,

@@ -4,21 +4,24 @@
 //! segment header: magic "KVDW" · format u8 = 1 · number u64 · groups in the previous segment u32 ·
 //!                 salt u64 · crc32 u32
 //! commit group:   magic "GRUP" · segment u64 · index u32 · length u32 · crc32 u32 · entries
-//! entry:          kind u8 (1 record, 2 fact, 3 hint) · key length u16 · value length u32 · key · value
+//! entry:          kind u8 (1 record, 2 node metadata, 3 hint) · key length u16 ·
+//!                 value length u32 · key · value
 //! ```
 //!
-//! Integers are big-endian. The header and each group are padded to whole blocks. A group's checksum
-//! covers the segment's random salt, the fields between the magic and the checksum, and the entries.
-//! The salt prevents replay from accepting leftovers in a recycled segment, or a client's value that
-//! imitates a group.
+//! Integers are big-endian. The header and each group are padded to whole blocks. A group's
+//! checksum covers the segment's random salt, the fields between the magic and the checksum, and
+//! the entries. The salt prevents replay from accepting leftovers in a recycled segment, or a
+//! client's value that imitates a group.
 
 use crate::record;
 use bytes::{Buf, BufMut, Bytes};
 
-/// Unit in which groups are placed, bytes: no smaller write of a disk or page cache spans two.
+/// The alignment of commit groups, in bytes. The smallest write by a disk or the page cache never
+/// spans two blocks.
 pub(super) const BLOCK: usize = 4096;
 
-/// Length of a segment, bytes, but in tests. A group that does not fit gets a longer one of its own.
+/// The length of a log segment, except in tests. A commit group that does not fit gets a longer
+/// segment of its own.
 pub const SEGMENT_BYTES: u64 = 16 * 1024 * 1024;
 
 const FORMAT: u8 = 1;
@@ -27,46 +30,49 @@ const SEGMENT_MAGIC: &[u8; 4] = b"KVDW";
 const GROUP_MAGIC: &[u8; 4] = b"GRUP";
 pub(super) const GROUP_HEAD_BYTES: usize = 4 + 8 + 4 + 4 + 4;
 const ENTRY_HEAD_BYTES: usize = 1 + 2 + 4;
-/// In a segment's header: the segment before was not read, so how much it held is not known.
+/// The group count stored in a segment header if the previous segment was not read, so that its
+/// count is unknown.
 pub(super) const UNKNOWN: u32 = u32::MAX;
-/// Bits of a position that count groups: a segment has fewer blocks.
+/// The number of bits in a log position that hold the group count. A segment has fewer blocks than
+/// these bits can count.
 const POSITION_GROUP_BITS: u32 = 16;
 const RECORD: u8 = 1;
 const FACT: u8 = 2;
 const HINT: u8 = 3;
 
-/// What a stored record is for.
+/// The namespace of a stored record: the node's own data, or hints for other nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Space {
-    /// This node's own copy, under the stored key.
+    /// This node's own copies, keyed by stored key.
     Records,
-    /// What another node is to be given, under that node's uid and the stored key.
+    /// Hints awaiting delivery, keyed by the target node's UID and the stored key.
     Hints,
 }
 
-/// Something the log carries.
+/// An entry in the write-ahead log.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Entry {
-    /// A record under its key: the whole new state of the key.
+    /// The complete new state of a key.
     Record {
-        /// What it is for.
+        /// The namespace of the record.
         space: Space,
-        /// Its key there.
+        /// The record's key within its namespace.
         key: Bytes,
-        /// Record; empty: the key is gone.
+        /// The encoded record. An empty value marks a removed key.
         value: Bytes,
     },
-    /// A fact of the node.
+    /// The new value of a node metadata entry.
     Fact {
-        /// Its name.
+        /// The name of the metadata entry.
         name: String,
-        /// Its value; empty: the fact is gone.
+        /// The value of the metadata entry. An empty value marks a removed entry.
         value: Bytes,
     },
 }
 
 impl Entry {
-    /// The same as the database is to have it, once it was written with its value in this place.
+    /// Converts the entry to the form that the database stores, given the segment and offset at
+    /// which its value was logged.
     pub fn stored(self, place: (u64, u64)) -> Self {
         match self {
             Self::Record { space, key, value } => {
@@ -77,7 +83,8 @@ impl Entry {
         }
     }
 
-    /// The same in memory of its own: what was read back shares that of its whole segment.
+    /// Copies the entry into its own buffers. A replayed entry shares the buffer of its whole
+    /// segment, and would keep it alive.
     pub fn detached(self) -> Self {
         let detached = |bytes: Bytes| Bytes::copy_from_slice(&bytes);
         match self {
@@ -89,7 +96,7 @@ impl Entry {
     }
 }
 
-/// A group of entries being put together.
+/// The encoded bytes of a commit group under construction.
 #[derive(Debug)]
 pub struct Group {
     bytes: Vec<u8>,
@@ -102,7 +109,7 @@ impl Default for Group {
 }
 
 impl Group {
-    /// Adds a record; says where in the group it begins.
+    /// Appends a record, and returns the offset of its value within the group.
     pub fn record(&mut self, space: Space, key: &[u8], value: &[u8]) -> u64 {
         let kind = match space {
             Space::Records => RECORD,
@@ -112,12 +119,12 @@ impl Group {
         (self.bytes.len() - value.len()) as u64
     }
 
-    /// Adds a fact.
+    /// Appends a node metadata entry.
     pub fn fact(&mut self, name: &str, value: &[u8]) {
         self.entry(FACT, name.as_bytes(), value);
     }
 
-    /// An empty one, in the memory of this unless that is much.
+    /// Returns an empty group that reuses this group's buffer, shrinking the buffer if it is large.
     pub fn emptied(mut self) -> Self {
         const KEPT_BYTES_MAX: usize = 1024 * 1024;
         self.bytes.truncate(GROUP_HEAD_BYTES);
@@ -125,24 +132,24 @@ impl Group {
         self
     }
 
-    /// How long it is so far.
+    /// Returns the current length of the group in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes.len()
     }
 
-    /// Its length in the log, including padding.
+    /// Returns the length of the group in the log, including padding.
     pub(super) fn padded_bytes(&self) -> u64 {
         self.bytes.len().next_multiple_of(BLOCK) as u64
     }
 
-    /// Whether nothing was added.
+    /// Returns whether the group has no entries.
     pub fn is_empty(&self) -> bool {
         self.bytes.len() == GROUP_HEAD_BYTES
     }
 
     fn entry(&mut self, kind: u8, key: &[u8], value: &[u8]) {
-        assert!(key.len() <= usize::from(u16::MAX), "a stored key is at most some 4 KiB");
-        assert!(value.len() < u32::MAX as usize, "a record is at most some hundred MiB");
+        assert!(key.len() <= usize::from(u16::MAX), "stored key is too long for a WAL entry (keys are limited to about 4 KiB)");
+        assert!(value.len() < u32::MAX as usize, "record is too large for a WAL entry (the limit is 4 GiB)");
         self.bytes.put_u8(kind);
         self.bytes.put_u16(key.len() as u16);
         self.bytes.put_u32(value.len() as u32);
@@ -150,7 +157,7 @@ impl Group {
         self.bytes.put_slice(value);
     }
 
-    /// The finished bytes, padded to whole blocks.
+    /// Writes the group's header and checksum, and returns its bytes padded to whole blocks.
     pub(super) fn seal(&mut self, salt: u64, segment: u64, index: u32) -> &[u8] {
         let length = (self.bytes.len() - GROUP_HEAD_BYTES) as u32;
         let (mut head, body) = self.bytes.split_at_mut(GROUP_HEAD_BYTES);
@@ -174,24 +181,24 @@ pub(super) fn group_checksum(salt: u64, segment: u64, index: u32, body: &[u8]) -
     hasher.finalize()
 }
 
-/// How far a log has got that has so many groups in segment `number`: greater after every group, and
-/// after every start, since segments are numbered on.
+/// Returns the log position after `groups` commit groups in segment `number`. Positions increase
+/// with every group, and across restarts because segment numbers keep increasing.
 pub(super) fn position(number: u64, groups: u32) -> u64 {
     let groups = u64::from(groups).min((1 << POSITION_GROUP_BITS) - 1);
     (number << POSITION_GROUP_BITS) | groups
 }
 
-/// What an entry takes of a segment, bytes.
+/// Returns the number of bytes that an entry occupies in a segment.
 pub fn entry_bytes(key_bytes: usize, value_bytes: u32) -> u64 {
     (ENTRY_HEAD_BYTES + key_bytes) as u64 + u64::from(value_bytes)
 }
 
-/// The segment that a log had got to with this position.
+/// Returns the number of the segment that contains a log position.
 pub fn segment_at(position: u64) -> u64 {
     position >> POSITION_GROUP_BITS
 }
 
-/// Whether a file is one of the log's, by its name.
+/// Returns whether `name` is the name of a log segment file.
 pub fn is_segment(name: &str) -> bool {
     name.starts_with("log-")
 }
@@ -200,7 +207,7 @@ pub(crate) fn segment_name(number: u64) -> String {
     format!("log-{number:020}")
 }
 
-/// The first block of a segment.
+/// Encodes the header block of a segment.
 pub(super) fn segment_head(number: u64, groups_before: u32, salt: u64) -> Vec<u8> {
     let mut head = Vec::with_capacity(BLOCK);
     head.put_slice(SEGMENT_MAGIC);
@@ -228,16 +235,16 @@ pub(super) fn parse_segment_head(segment: &[u8], number: u64) -> Option<(u32, u6
     Some((if groups == UNKNOWN { 0 } else { groups }, salt))
 }
 
-/// Whether a block starts like a group of segment `number`. The checksum is not verified.
+/// Returns whether a block starts like a group of segment `number`. The checksum is not verified.
 pub(super) fn starts_like_group(block: &[u8], number: u64) -> bool {
     block.strip_prefix(GROUP_MAGIC).is_some_and(|rest| rest.starts_with(&number.to_be_bytes()))
 }
 
-/// Entries of a group, each with where in it its value begins.
+/// The entries of a commit group, each with the offset of its value within the group.
 type Entries = Vec<(usize, Entry)>;
 
-/// A group of segment `number` at the start of `bytes`: its index, entries, each with where in the group
-/// its value begins, and length in whole blocks.
+/// Parses and verifies a commit group of segment `number` at the start of `bytes`. Returns the
+/// group's index, its entries and its padded length.
 pub(super) fn parse_group(bytes: &Bytes, salt: u64, number: u64) -> Option<(u32, Entries, usize)> {
     let mut head = bytes.get(..GROUP_HEAD_BYTES)?;
     if head.copy_to_bytes(4)[..] != GROUP_MAGIC[..] || head.get_u64() != number {
@@ -257,7 +264,7 @@ pub(super) fn parse_group(bytes: &Bytes, salt: u64, number: u64) -> Option<(u32,
     Some((index, entries, end.next_multiple_of(BLOCK)))
 }
 
-/// The entry that `body` begins with, and how long its value is.
+/// Parses the entry at the start of `body`. Returns the length of its value and the entry.
 fn parse_entry(body: &mut Bytes) -> Option<(usize, Entry)> {
     if body.len() < ENTRY_HEAD_BYTES {
         return None;

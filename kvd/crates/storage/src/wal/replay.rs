@@ -12,21 +12,23 @@ use crate::disk::{Disk, DiskFile};
 use bytes::Bytes;
 use std::io;
 
-/// Damage to something that had been acknowledged. What is readable around it was applied.
+/// A corrupt part of the log that held acknowledged writes. The readable groups around it have been
+/// applied.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Damage {
-    /// The file.
+    /// The name of the segment file.
     pub segment: String,
-    /// Where in it; `None`: groups are missing at its end.
+    /// The byte offset of the corruption, or `None` if groups are missing from the end of the
+    /// segment.
     pub offset: Option<u64>,
 }
 
-/// What was found when the log was opened.
+/// The result of replaying the log.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Replayed {
-    /// Groups applied.
+    /// The number of commit groups applied.
     pub groups: u64,
-    /// Acknowledged groups that could not be read.
+    /// The places where acknowledged commit groups could not be read.
     pub damage: Vec<Damage>,
 }
 
@@ -64,8 +66,8 @@ pub(super) fn replay(
     Ok((replayed, before))
 }
 
-/// Hands on the entries of a segment, each with the place of its value, in memory that they share. What cannot be
-/// read is left out.
+/// Passes each readable entry of a segment to `take`, with the location of its value. The entries
+/// share one buffer. Unreadable groups are skipped.
 pub fn entries(
     disk: &dyn Disk,
     number: u64,
@@ -76,7 +78,7 @@ pub fn entries(
     Ok(())
 }
 
-/// A segment being read.
+/// A log segment that has been loaded into memory for replay.
 pub(super) struct Segment {
     pub(super) number: u64,
     pub(super) bytes: Bytes,
@@ -85,8 +87,8 @@ pub(super) struct Segment {
 impl Segment {
     fn read(disk: &dyn Disk, number: u64) -> io::Result<Self> {
         let file = disk.open(&segment_name(number))?;
-        // What is counted as there has to be on the disk: the next segment's header says how many
-        // groups this one has, and a group that was in the cache alone would be missed later.
+        // Every replayed group must be durable. The next segment's header records this segment's
+        // group count, so a group that was only in the page cache could later be reported as lost.
         file.sync()?;
         file.forget_cached()?;
         Self::load(number, &*file)
@@ -106,8 +108,12 @@ impl Segment {
         self.bytes.chunks(BLOCK).any(|block| starts_like_group(block, self.number))
     }
 
-    /// Applies its groups; returns how many there must have been. With `has_begun` it was given its name by a
-    /// kvd that writes the header before. It cannot be shorter than `least`.
+    /// Applies the segment's commit groups, and returns the number of groups that it must have
+    /// contained.
+    ///
+    /// `log_exists` means that the segment was written by a release that writes the header before
+    /// naming the file, so a missing header is corruption. A segment shorter than `min_length` is
+    /// reported as truncated.
     pub(super) fn replay(
         &self,
         (has_begun, least): (bool, u64),
@@ -116,7 +122,7 @@ impl Segment {
     ) -> u32 {
         let (mut at, mut expected, mut unread) = (BLOCK, 0, None);
         let Some((_, salt)) = self.head() else {
-            // Nothing in it can be proven.
+            // Without the header's salt, no group can be verified.
             if has_begun || self.looks_used() {
                 let segment = segment_name(self.number);
                 replayed.damage.push(Damage { segment, offset: Some(0) });
@@ -124,14 +130,14 @@ impl Segment {
             return 0;
         };
         if (self.bytes.len() as u64) < least {
-            // It was filled with zeros before it was begun.
+            // The segment was zero-filled to its full length before use, so it has been truncated.
             let segment = segment_name(self.number);
             replayed.damage.push(Damage { segment, offset: None });
         }
         while at + GROUP_HEAD_BYTES <= self.bytes.len() {
             match parse_group(&self.bytes.slice(at..), salt, self.number) {
                 Some((index, entries, length)) if index >= expected => {
-                    // Something readable after something that was not: that was no torn tail.
+                    // A readable group after an unreadable one means corruption, not a torn tail.
                     if let Some(offset) = unread.take() {
                         let segment = segment_name(self.number);
                         replayed.damage.push(Damage { segment, offset: Some(offset) });

@@ -8,21 +8,23 @@ use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-/// Segments kept for use again: about what is written between two checkpoints, which give back as much, and those
-/// kept ready. More are removed, and a new one is written twice.
+/// The maximum number of spare segments. It covers roughly the segments written and freed between
+/// two checkpoints, plus those kept ready. Surplus segments are removed, although a new segment has
+/// to be written twice.
 const SPARES_MAX: usize = 10;
 
-/// Segments kept ready once one was written to its end: a checkpoint may begin a segment right after a group did, and
-/// all writes would wait while it is filled. Until then, one.
+/// The number of spare segments kept ready once the log has filled a segment. Until then, one is
+/// enough. A checkpoint may start a segment right after a commit group did, and all writes would
+/// stall while a new file is zero-filled.
 pub(super) const READY_IF_BUSY: usize = 2;
 
-/// Segments to be used again.
+/// The pool of segment files that are ready for reuse.
 #[derive(Debug)]
 pub struct Spares {
     disk: Arc<dyn Disk>,
     segment_bytes: u64,
     names: Mutex<Vec<String>>,
-    /// How many there are to be at least.
+    /// The minimum number of spare segments to keep ready.
     ready: AtomicUsize,
 }
 
@@ -44,8 +46,8 @@ impl Spares {
         Ok(Self { disk, segment_bytes, names: Mutex::new(names), ready: 1.into() })
     }
 
-    /// Takes back a segment in which nothing lies any more. Where room `is_short` it is removed, unless it
-    /// is the only spare one.
+    /// Returns a segment without live records to the pool. If `is_low_on_space` is set, the segment
+    /// is removed unless the pool is empty.
     pub fn recycle(&self, number: u64, is_short: bool) -> io::Result<()> {
         let (name, spare) = (segment_name(number), format!("spare-{number:020}"));
         let keep = {
@@ -61,22 +63,23 @@ impl Spares {
         Ok(())
     }
 
-    /// Whether as many are ready as there are to be.
+    /// Returns whether the pool has its minimum number of segments.
     pub fn are_enough(&self) -> bool {
         self.names().len() >= self.ready.load(Ordering::Relaxed)
     }
 
-    /// Removes all but those that a busy log keeps ready.
+    /// Removes all spare segments beyond those that a busy log keeps ready.
     pub fn trim(&self) -> io::Result<()> {
         let mut names = self.names();
         let kept = names.len().min(READY_IF_BUSY);
         let surplus = names.split_off(kept);
-        drop(names); // removing takes a while, and the writer may want one
+        drop(names); // removal is slow, and the writer may need a segment
         surplus.iter().try_for_each(|name| self.disk.remove(name))
     }
 
-    /// Makes one more unless there are enough, so that the writer need not wait for that. Where there is no room the
-    /// writer sees to it, who can have the reserve given up.
+    /// Creates one spare segment unless the pool has enough, so that the writer does not have to
+    /// wait for one. If the disk is full, this is left to the writer, which can release the
+    /// reserve.
     pub fn prepare(&self) -> io::Result<()> {
         if self.are_enough() {
             return Ok(());
@@ -121,7 +124,8 @@ impl Spares {
     }
 }
 
-/// A name of its own: another thread may be about to take, and rename, one made before.
+/// Returns a unique name for a spare file. An earlier name cannot be reused, because another thread
+/// may be about to take and rename that file.
 fn new_spare() -> String {
     format!("spare-{:016x}", clock::random_u64())
 }

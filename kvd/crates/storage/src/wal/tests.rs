@@ -1,4 +1,4 @@
-//! The write-ahead log on a real directory.
+//! Tests of the write-ahead log on a real directory.
 
 use super::format::{BLOCK, GROUP_HEAD_BYTES, UNKNOWN, group_checksum, segment_head};
 use super::replay::Segment;
@@ -19,7 +19,7 @@ fn open(dir: &std::path::Path, applied: u64) -> (Log, Replayed, Vec<Entry>) {
     let disk = Arc::new(RealDisk::new(dir).unwrap());
     let (log, replayed) =
         Log::open(disk, SEGMENT_BYTES, (applied, true), |_, entry| entries.push(entry))
-            .expect("the log opens");
+            .expect("failed to open the log");
     (log, replayed, entries)
 }
 
@@ -99,18 +99,18 @@ fn a_segment_that_is_gone_or_cut_short_is_reported() {
     assert_eq!(replay(&[1, 2, 3, 4]).0, [""; 0]);
     assert_eq!(replay(&[2, 3, 4]).0, [segment_name(1)]);
     assert_eq!(replay(&[1, 3, 4]).0, [segment_name(2)]);
-    assert_eq!(replay(&[]).0, [segment_name(1)], "all of it");
+    assert_eq!(replay(&[]).0, [segment_name(1)], "the entire log is missing");
     for length in [0, 3 * BLOCK as u64] {
         let copy = tempfile::tempdir().unwrap();
         let name = segment_name(1);
         std::fs::copy(dir.path().join(&name), copy.path().join(&name)).unwrap();
         let file = std::fs::File::options().write(true).open(copy.path().join(&name)).unwrap();
         file.set_len(length).unwrap();
-        assert_eq!(damaged(open(copy.path(), 0).1), [name], "cut to {length}");
+        assert_eq!(damaged(open(copy.path(), 0).1), [name], "truncated to {length} bytes");
     }
 }
 
-/// A sample as those of `kvd/tests/formats.rs`: never changed.
+/// The sample file is in `kvd/tests/formats` and must never change.
 #[test]
 fn a_segment_of_format_1_is_read_and_written() {
     let sample = include_bytes!("../../../../tests/formats/log-segment-v1.bin");
@@ -119,10 +119,10 @@ fn a_segment_of_format_1_is_read_and_written() {
     group.fact("colour", b"blue");
     let (number, salt) = (3, 0x0123_4567_89ab_cdef);
     let written = [&segment_head(number, UNKNOWN, salt)[..], group.seal(salt, number, 0)];
-    assert!(written.concat() == sample, "another format, and so another version");
+    assert!(written.concat() == sample, "the encoding changed, which requires a new format version");
 
     let dir = tempfile::tempdir().unwrap();
-    // As it is on the disk: filled with zeros to its end.
+    // On disk, a segment is zero-filled to its full length.
     let mut segment = sample.to_vec();
     segment.resize(SEGMENT_BYTES as usize, 0);
     std::fs::write(dir.path().join(segment_name(number)), segment).unwrap();
@@ -207,7 +207,7 @@ fn a_checkpoint_right_after_a_full_segment_finds_one_ready() {
         }
         append(&mut log, &[("k", &most)]);
     }
-    assert_eq!(log.room_for_next(), 0, "the writer would have to fill one");
+    assert_eq!(log.room_for_next(), 0, "the writer would have to zero-fill a segment");
 }
 
 #[test]

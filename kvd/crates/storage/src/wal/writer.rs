@@ -9,14 +9,14 @@ use std::io;
 use std::sync::Arc;
 use std::sync::mpsc::SyncSender;
 
-/// The log, as its one writer holds it.
+/// The write side of the log, owned by the writer thread.
 #[derive(Debug)]
 pub struct Log {
     disk: Arc<dyn Disk>,
     spares: Arc<Spares>,
-    /// Segments that ended and are not yet given up.
+    /// The closed segments that have not been handed to the caller yet.
     ended: Vec<u64>,
-    /// Those that had been applied when it was opened.
+    /// The segments that had already been applied when the log was opened.
     applied: Vec<u64>,
     number: u64,
     file: Box<dyn DiskFile>,
@@ -30,12 +30,11 @@ pub struct Log {
 }
 
 impl Log {
-    /// Reads every segment after number `applied` in order, hands each entry on with the segment's
-    /// number and where in it the entry's value begins, and begins a new segment. Entries of a segment share
-    /// memory.
+    /// Replays all segments after number `applied` in order, and starts a new segment.
     ///
-    /// With `has_begun` a log was begun here before: there is a segment after `applied`, and none is
-    /// missing between two.
+    /// `apply` receives each entry with the segment number and offset of its value. The entries of
+    /// a segment share one buffer. If `log_exists` is set, there must be a segment after `applied`,
+    /// and the segment numbers must have no gaps.
     pub fn open(
         disk: Arc<dyn Disk>,
         segment_bytes: u64,
@@ -50,7 +49,7 @@ impl Log {
         let last = numbers.last().copied().unwrap_or(0).max(applied);
         let (old, live): (Vec<u64>, Vec<u64>) = numbers.into_iter().partition(|n| *n <= applied);
         let (replayed, before) = replay(&*disk, segment_bytes, (applied, has_begun), &live, apply)?;
-        // All that was in `applied` and before it is in the database.
+        // Everything up to and including segment `applied` is in the database.
         let recovered = before.map_or(0, |(number, groups)| position(number, groups));
         let recovered = recovered.max(position(applied, u32::MAX));
         let number = last + 1;
@@ -76,8 +75,8 @@ impl Log {
         Ok((log, replayed))
     }
 
-    /// Makes a group durable; returns the number of its segment and where in it the group begins. On an
-    /// error nothing more may be appended: whether the group is on disk is unknown.
+    /// Appends a commit group and syncs it. Returns the group's segment number and offset. After an
+    /// error, nothing more may be appended, because the group may or may not be on disk.
     pub fn append(&mut self, group: &mut Group) -> io::Result<(u64, u64)> {
         let needed = group.padded_bytes();
         if self.offset + needed > self.length {
@@ -94,19 +93,19 @@ impl Log {
         Ok(place)
     }
 
-    /// How far it had got when it was opened, by what was found of it: at least as far as
-    /// [`Log::position`] ever said, unless something is missing.
+    /// Returns the position recovered when the log was opened. Unless data was lost, it is at least
+    /// as high as any earlier result of [`Log::position`].
     pub fn recovered(&self) -> u64 {
         self.recovered
     }
 
-    /// How far it has got: all up to there is durable. It never goes back.
+    /// Returns the position up to which the log is durable. The position never decreases.
     pub fn position(&self) -> u64 {
         self.recovered.max(position(self.number, self.index))
     }
 
-    /// What appending a group takes of the room on the disk, bytes: a segment, if there is none to
-    /// be used again.
+    /// Returns the additional disk space needed to append `group`, in bytes. It is nonzero only if
+    /// a new segment file must be created.
     pub fn room_for(&self, group: &Group) -> u64 {
         let needed = group.padded_bytes();
         match self.offset + needed > self.length {
@@ -116,61 +115,65 @@ impl Log {
         }
     }
 
-    /// The same of [`Log::rotate`].
+    /// Returns the additional disk space that [`Log::rotate`] needs, in bytes.
     pub fn room_for_next(&self) -> u64 {
         if self.spares.is_empty() { self.spares.segment_bytes() } else { 0 }
     }
 
-    /// Begins a new segment; returns the numbers of all that ended since this was last called.
-    /// They are the caller's to [`Spares::recycle`] once all they hold is in the database or superseded.
+    /// Starts a new segment, and returns the numbers of all segments closed since the last call.
+    /// The caller must pass them to [`SparePool::recycle`] once their contents are in the database
+    /// or superseded.
     pub fn rotate(&mut self) -> io::Result<Vec<u64>> {
         self.begin_next(0)?;
         self.appended = 0;
         Ok(std::mem::take(&mut self.ended))
     }
 
-    /// How far the segment that is written to is full, bytes.
+    /// Returns the number of bytes used in the active segment.
     pub fn written(&self) -> u64 {
         self.offset
     }
 
-    /// Whether little would be left unused of the segment that is written to, were it to end now.
+    /// Returns whether closing the active segment now would leave little of it unused.
     pub fn is_nearly_full(&self) -> bool {
         self.length - self.offset <= self.length / 32
     }
 
-    /// Numbers of the segments that ended and were not taken yet.
+    /// Returns the numbers of the closed segments that have not been taken yet.
     pub fn ended(&self) -> &[u64] {
         &self.ended
     }
 
-    /// Numbers of the segments that were read when the log was opened, for the caller to
-    /// [`Spares::recycle`] once all they hold is in the database or superseded.
+    /// Takes the numbers of the segments that were replayed when the log was opened. The caller
+    /// must pass them to [`SparePool::recycle`] once their contents are in the database or
+    /// superseded.
     pub fn take_ended(&mut self) -> Vec<u64> {
         std::mem::take(&mut self.ended)
     }
 
-    /// Numbers of the segments whose entries were all in the database when the log was opened.
+    /// Takes the numbers of the segments whose entries were all in the database when the log was
+    /// opened.
     pub fn take_applied(&mut self) -> Vec<u64> {
         std::mem::take(&mut self.applied)
     }
 
-    /// The segment that is written to.
+    /// Returns the number of the active segment.
     pub fn number(&self) -> u64 {
         self.number
     }
 
-    /// Bytes appended since [`Log::rotate`] was last called: what a restart would read back.
+    /// Returns the bytes appended since the last [`Log::rotate`], which a restart would have to
+    /// replay.
     pub fn appended(&self) -> u64 {
         self.appended
     }
 
-    /// Whoever is to make spare segments is told whenever one was taken.
+    /// Registers a channel that is notified whenever the log takes a segment from the spare pool.
     pub fn tell_when_taken(&mut self, taken: SyncSender<()>) {
         self.taken = Some(taken);
     }
 
-    /// The segments to be used again: shared with whoever finds out which ones are.
+    /// Returns the shared pool of spare segments.
     pub fn spares(&self) -> Arc<Spares> {
         Arc::clone(&self.spares)
     }
@@ -184,7 +187,7 @@ impl Log {
         self.number += 1;
         (self.offset, self.index) = (BLOCK as u64, 0);
         if let Some(taken) = &self.taken {
-            let _ = taken.try_send(()); // or that is about to be looked at
+            let _ = taken.try_send(()); // fails if a notification is already pending
         }
         Ok(())
     }
@@ -201,7 +204,7 @@ fn begin_segment(
     let salt = clock::random_u64();
     file.write_at(0, &segment_head(number, groups_before, salt))?;
     file.sync()?;
-    // Not before: a segment without a header is a damaged one.
+    // Rename the file only now, because a segment without a header counts as corrupt.
     let name = segment_name(number);
     disk.rename(&spare, &name)?;
     disk.sync_names()?;

@@ -1,4 +1,4 @@
-//! Answers of a store, which must come.
+//! Helpers that wait for the results of store operations, and fail if a result never arrives.
 
 use crate::model::{Failure, wrong};
 use bytes::Bytes;
@@ -15,7 +15,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
-/// No answer comes later than this, unless something is stuck.
+/// The time after which a missing result means that the store is stuck.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 struct Unpark(Thread);
@@ -26,7 +26,7 @@ impl Wake for Unpark {
     }
 }
 
-/// What `work` leads to, unless it takes too long.
+/// Runs a future to completion on this thread. Returns `None` on timeout.
 fn block_on<T>(work: impl Future<Output = T>) -> Option<T> {
     let (mut work, started) = (pin!(work), Instant::now());
     let waker = Waker::from(Arc::new(Unpark(thread::current())));
@@ -39,16 +39,18 @@ fn block_on<T>(work: impl Future<Output = T>) -> Option<T> {
     }
 }
 
-/// The answer, which must come: a caller is never left without.
+/// Waits for the result of a store operation. Fails if the store drops the request or never
+/// responds.
 pub(crate) fn wait<T>(answer: Answer<T>) -> Result<Result<T, StoreError>, Failure> {
     match block_on(answer) {
         Some(Ok(answer)) => Ok(answer),
-        Some(Err(_)) => wrong("a caller was left without an answer"),
-        None => wrong("no answer comes"),
+        Some(Err(_)) => wrong("the store dropped a request without responding"),
+        None => wrong("timed out waiting for the store to respond"),
     }
 }
 
-/// How a compaction went, once it is over. `None`: the store stopped in it.
+/// Waits for a compaction to end and returns its final progress, or `None` if the store stopped
+/// first.
 pub(crate) fn compacted(store: &Store) -> Option<Compaction> {
     let (mut compaction, mut stopped) = (store.compaction(), store.stopped());
     let over = async {
@@ -64,28 +66,28 @@ pub(crate) fn compacted(store: &Store) -> Option<Compaction> {
         })
         .await
     };
-    block_on(over).expect("a compaction comes to its end")
+    block_on(over).expect("timed out waiting for the compaction to end")
 }
 
 pub(crate) const FACTS: [&str; 3] = ["cluster", "layout", "colour"];
 
-/// A store that stopped says why, and answers nothing else any more.
+/// Checks that a stopped store reports a reason and rejects all operations.
 pub(crate) fn refuses_everything(store: &Store, key: &Key) -> Result<(), Failure> {
     let why = store.stopped().borrow().clone();
     if why.is_none_or(|why| why.is_empty()) {
-        return wrong("a store that stopped does not say why");
+        return wrong("the stopped store did not report a reason");
     }
     let refused = |error: Option<StoreError>| matches!(error, Some(StoreError::Stopped(_)));
     let written = wait(store.merge(key.clone(), Object::default()))?;
     let fact = wait(store.put_fact(FACTS[0], vec![1]))?;
     let all = [store.read(key).err(), store.fact(FACTS[0]).err(), written.err(), fact.err()];
     if !all.into_iter().all(refused) || store.close().is_some() {
-        return wrong("a store that stopped still answers");
+        return wrong("the stopped store accepted an operation");
     }
     Ok(())
 }
 
-/// Every key and copy of both keyspaces, by pages.
+/// Scans both keyspaces page by page, and returns every key with its copy.
 pub(crate) fn scan_all(store: &Store, limit: usize) -> Result<BTreeMap<Key, Object>, Failure> {
     let mut found = BTreeMap::new();
     for keyspace in ["default", "other"].map(KeyspaceId::of) {
@@ -96,12 +98,12 @@ pub(crate) fn scan_all(store: &Store, limit: usize) -> Result<BTreeMap<Key, Obje
             for (key, object) in page.entries {
                 let key = Key::new(keyspace, key).unwrap();
                 if found.insert(key.clone(), object).is_some() {
-                    return wrong(format!("a scan shows {key:?} twice"));
+                    return wrong(format!("the scan returned {key:?} twice"));
                 }
             }
             match page.through {
                 Some(place) if place > from => from = place,
-                Some(_) => return wrong("a scan does not get on"),
+                Some(_) => return wrong("the scan made no progress"),
                 None => break,
             }
         }

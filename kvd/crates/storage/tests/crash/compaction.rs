@@ -1,4 +1,4 @@
-//! Compactions that meet crashes, errors and a full disk.
+//! Tests of compaction with crashes, I/O errors and a full disk.
 
 use crate::answers::{compacted, refuses_everything, wait};
 use crate::node::{Node, key};
@@ -9,14 +9,14 @@ use kvd_storage::{Compaction, Store};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
-/// A node whose shards hold much that is free, and its directory and store.
+/// Returns a node whose shards contain many free pages, with its directory and store.
 fn node_to_compact() -> (Node, Directory, Store) {
     let mut node = Node::new();
     let (directory, store) = node.open().unwrap();
     for fact in [vec![1; 1 << 20], Vec::new()] {
         let puts = (0..60).map(|name| node.put(&store, name, 100)).collect();
         assert!(node.settle(puts));
-        // Large records are not in there, but for what is a fact.
+        // Use a node metadata entry to grow the shard, because large records stay in the log.
         wait(store.put_fact("large", fact)).unwrap().unwrap();
         wait(store.checkpoint()).unwrap().unwrap();
     }
@@ -41,7 +41,7 @@ fn a_compaction_gives_back_what_is_free_while_writes_go_on() {
     drop((store, directory));
     node.disk = node.disk.power_loss(&mut Rng::new(4));
     let (directory, store) = node.open().unwrap();
-    assert_eq!(directory.incarnation(), life, "a stop mark is left in each new file");
+    assert_eq!(directory.incarnation(), life, "each new file must receive the stop mark");
     node.has_all_acked(&store);
 }
 
@@ -85,7 +85,7 @@ fn power_lost_at_any_moment_of_a_compaction_loses_nothing() {
         let names = node.disk.list().unwrap();
         assert!(!names.iter().any(|name| name.ends_with(".new")), "{names:?}");
         if ended {
-            assert!(moment > 100, "a compaction writes more than that");
+            assert!(moment > 100, "a compaction should need more disk operations");
             return;
         }
     }
@@ -97,7 +97,7 @@ fn a_new_file_has_its_name_for_good_before_it_is_used() {
         let (mut node, mut directory, store) = node_to_compact();
         store.compact();
         assert_eq!(compacted(&store).unwrap().error, "");
-        // Nothing more is written but the mark of a clean stop, into the new files.
+        // The only further write is the stop mark of a clean shutdown, which goes to the new files.
         let life = directory.incarnation();
         directory.stopped_cleanly(store.close().unwrap()).unwrap();
         drop((store, directory));
@@ -115,17 +115,17 @@ fn a_compaction_that_finds_no_room_is_given_up_in_words_and_the_store_goes_on() 
     node.disk.capacity(before + 8192);
     store.compact();
     let compaction = compacted(&store).unwrap();
-    assert!(compaction.error.contains("no room for a copy of store/shard-0"), "{compaction:?}");
-    // And when the room goes while it is made.
+    assert!(compaction.error.contains("not enough disk space to copy store/shard-0"), "{compaction:?}");
+    // The disk can also fill up while the copy is in progress.
     for errno in [ENOSPC, EDQUOT] {
         node.disk.hurt_no_more();
         node.disk.fail_writes(".new", 3, errno);
         store.compact();
         let compaction = compacted(&store).unwrap();
-        assert!(compaction.error.contains("no room left"), "{compaction:?}");
+        assert!(compaction.error.contains("no space left"), "{compaction:?}");
     }
     node.disk.hurt_no_more();
-    assert_eq!(node.disk.used_bytes(), before, "nothing is left of it");
+    assert_eq!(node.disk.used_bytes(), before, "the aborted copy must be removed");
     node.put_all_of(&store, 5);
     node.has_all_acked(&store);
     store.compact();
@@ -145,7 +145,7 @@ fn an_error_in_a_compaction_stops_the_store_and_loses_nothing() {
         let (mut node, directory, store) = node_to_compact();
         hurt(&node.disk, skip);
         store.compact();
-        // Whoever met the error first, the store stops.
+        // The store stops regardless of which thread hits the error first.
         let ended = compacted(&store).map(|compaction| compaction.error);
         assert!(ended.is_none_or(|error| error == "the node was stopped"));
         refuses_everything(&store, &key(0)).unwrap();

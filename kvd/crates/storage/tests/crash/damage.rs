@@ -1,4 +1,4 @@
-//! Bits that flip, in the log and in the database.
+//! Tests of bit flips in the log and in the database.
 
 use crate::answers::{FACTS, refuses_everything, scan_all, wait};
 use crate::model::{check_values, shown};
@@ -13,7 +13,7 @@ use kvd_storage::disk::Disk;
 use std::mem::ManuallyDrop;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-/// How often damage was met with what.
+/// Counts of the outcomes observed when reading a corrupt store.
 #[derive(Default, Debug)]
 struct Met {
     bad_record: u32,
@@ -23,20 +23,21 @@ struct Met {
     stopped: u32,
 }
 
-/// When damage comes.
+/// The point at which the corruption is injected.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum When {
     AtRest,
     Running,
 }
 
-/// Reads everything from a store whose files are damaged: no wrong byte, no panic.
+/// Corrupts a store's files and reads all keys, asserting that no read returns wrong data or
+/// panics.
 fn read_damaged(node: &Node, when: When, damage: impl Fn(&SimDisk)) -> Met {
     let mut met = Met::default();
     if when == When::AtRest {
         damage(&node.disk);
     }
-    let opened = catch_unwind(AssertUnwindSafe(|| node.open())).expect("opening does not panic");
+    let opened = catch_unwind(AssertUnwindSafe(|| node.open())).expect("opening the store must not panic");
     let Ok((directory, store)) = opened else {
         met.not_opened += 1;
         return met;
@@ -46,7 +47,7 @@ fn read_damaged(node: &Node, when: When, damage: impl Fn(&SimDisk)) -> Met {
     }
     for (key, value) in &node.acked {
         let found = catch_unwind(AssertUnwindSafe(|| store.read(key)));
-        match found.expect("reading does not panic") {
+        match found.expect("a read must not panic") {
             Ok(None) => met.absent += 1,
             Ok(Some(object)) => {
                 let is_it = |record: &Record| record.value == Some(Value::Plain(value.clone()));
@@ -60,21 +61,21 @@ fn read_damaged(node: &Node, when: When, damage: impl Fn(&SimDisk)) -> Met {
         }
     }
     let scanned = catch_unwind(AssertUnwindSafe(|| scan_all(&store, 7)));
-    let scanned = scanned.expect("a scan does not panic");
+    let scanned = scanned.expect("a scan must not panic");
     for (key, object) in scanned.into_iter().flatten().filter(|(_, it)| !it.is_partial()) {
         check_values(&key, &object).unwrap();
-        let expected = node.acked.get(&key).expect("no other key was written");
+        let expected = node.acked.get(&key).expect("the scan returned a key that was never written");
         let is_it = |record: &Record| record.value == Some(Value::Plain(expected.clone()));
         assert!(object.siblings().values().any(is_it), "{key:?}: {}", shown(Some(&object)));
     }
-    // A writer that meets the damage may stop, in words; nobody waits forever.
+    // The writer may stop with an error when it hits the corruption, but no caller may hang.
     let _ = wait(store.put_fact(FACTS[0], vec![1])).unwrap();
     let _ = wait(store.checkpoint()).unwrap();
     drop((store, directory));
     met
 }
 
-/// A node that stopped, with a hundred keys in its shards.
+/// Returns a cleanly stopped node with 100 keys in its shards.
 fn node_at_rest() -> Node {
     let mut node = Node::new();
     let (mut directory, store) = node.open().unwrap();
@@ -103,7 +104,7 @@ fn a_bit_flipped_in_a_record_is_noticed_when_it_is_read() {
                 flipped += 1;
             }
         }
-        assert!(flipped > 0, "the value is in the log, or in a shard");
+        assert!(flipped > 0, "the value should be in the log or in a shard");
         let met = read_damaged(&node, When::AtRest, |_| {});
         assert_eq!((met.bad_record, met.whole), (1, 99), "{met:?}");
     }
@@ -111,8 +112,8 @@ fn a_bit_flipped_in_a_record_is_noticed_when_it_is_read() {
 
 #[test]
 fn a_bit_flipped_anywhere_in_a_shard_never_shows_a_wrong_byte() {
-    // Always the same places: what redb makes of a damaged page of its own is not ours to prove on
-    // fresh seeds each time; KVD_SEED tries others.
+    // The seed is fixed, because redb's handling of its own corrupt pages is not under test here.
+    // Set KVD_SEED to try other positions.
     let first = seed().unwrap_or(20_071_014);
     let mut rng = Rng::new(first);
     let mut all = Vec::new();
@@ -140,10 +141,10 @@ fn a_bit_flipped_anywhere_in_a_shard_never_shows_a_wrong_byte() {
 fn a_panic_in_a_checkpoint_stops_the_store() {
     let mut node = Node::new();
     let (_directory, store) = node.open().unwrap();
-    // redb's own locks are poisoned by then: dropping it would panic again.
+    // redb's locks will be poisoned, so dropping the store would panic again.
     let store = ManuallyDrop::new(store);
     node.put_all_of(&store, 20);
-    node.disk.fail_writes("shard-", 3, PANIC); // redb panics on damage it does not foresee
+    node.disk.fail_writes("shard-", 3, PANIC); // simulates a redb panic on unexpected corruption
     let answer = wait(store.checkpoint());
     assert!(matches!(answer, Ok(Err(StoreError::Stopped(_)))), "{answer:?}");
     refuses_everything(&store, &key(0)).unwrap();
@@ -162,7 +163,7 @@ fn a_bit_flipped_in_the_log_never_shows_a_wrong_byte() {
         }
         drop((store, directory));
         node.disk = node.disk.restart();
-        // In any of the groups but the last, which cannot be told from a torn one.
+        // Corrupt any group except the last, where corruption looks like a torn write.
         let (key, value) = node.acked.iter().nth(rng.below(20) as usize).unwrap();
         let logs: Vec<String> = node.disk.list().unwrap();
         let logs = logs.into_iter().filter(|name| name.starts_with("log-"));
@@ -172,7 +173,7 @@ fn a_bit_flipped_in_the_log_never_shows_a_wrong_byte() {
                 found.into_iter().map(move |at| (name.clone(), at))
             })
             .collect();
-        assert_eq!(places.len(), 1, "{key:?} is in the log once");
+        assert_eq!(places.len(), 1, "{key:?} should appear in the log exactly once");
         let (name, at) = &places[0];
         println!("seed {first}: {key:?}");
         let met = read_damaged(&node, When::AtRest, |disk| disk.flip_bit(name, *at + 5, 3));

@@ -1,4 +1,4 @@
-//! Errors in the log, in a checkpoint and on a read.
+//! Tests of I/O errors during log writes, checkpoints and reads.
 
 use crate::answers::{refuses_everything, wait};
 use crate::node::Node;

@@ -1,10 +1,10 @@
-//! The store on a disk that fails: power lost at any moment, syncs that lie, errors, no room,
-//! flipped bits. After each the store is opened again and compared with a model of what it had
-//! answered for.
+//! Crash tests of the store on a simulated disk that injects power loss, ignored syncs, I/O errors,
+//! lack of space and bit flips. After each failure, the store is reopened and compared with a model
+//! of the writes that it acknowledged.
 //!
-//! A run is a seed: it decides the writes, the moments of failure and what survives them. The
-//! store's own threads are not under its control, so a failure may need a few replays to show
-//! again; `KVD_SEED=…` replays one seed many times.
+//! A seed determines the writes of a run, the failure points and the data that survives them. It
+//! does not control the scheduling of the store's threads, so reproducing a failure may take
+//! several attempts. `KVD_SEED=…` replays one seed many times.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod answers;
@@ -17,8 +17,8 @@ mod reserve;
 mod run;
 mod simdisk;
 
-/// The seed to replay, if one is given.
+/// Returns the seed to replay from `KVD_SEED`, if it is set.
 fn seed() -> Option<u64> {
     let seed = std::env::var("KVD_SEED").ok()?;
-    Some(seed.parse().expect("KVD_SEED is a number"))
+    Some(seed.parse().expect("KVD_SEED must be an unsigned integer"))
 }

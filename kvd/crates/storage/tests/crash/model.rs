@@ -1,4 +1,4 @@
-//! What a store has to have, by what it answered.
+//! A model of the data that a store must contain, given the writes that it acknowledged.
 
 use kvd_core::id::{Incarnation, RequestId};
 use kvd_core::key::Key;
@@ -10,20 +10,20 @@ use kvd_core::version::vector::{Actor, Dot};
 use kvd_storage::record;
 use std::fmt;
 
-/// Why a run failed.
+/// The reason why a test run failed.
 #[derive(Debug)]
 pub(crate) enum Failure {
-    /// What had been acknowledged, or shown, is not there.
+    /// Data that had been acknowledged or returned to a reader is missing.
     Lost(String),
-    /// Anything else.
+    /// The store misbehaved in some other way.
     Wrong(String),
 }
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Lost(what) => write!(f, "lost: {what}"),
-            Self::Wrong(what) => write!(f, "wrong: {what}"),
+            Self::Lost(what) => write!(f, "data loss: {what}"),
+            Self::Wrong(what) => write!(f, "incorrect behavior: {what}"),
         }
     }
 }
@@ -32,34 +32,36 @@ pub(crate) fn wrong<T>(what: impl Into<String>) -> Result<T, Failure> {
     Err(Failure::Wrong(what.into()))
 }
 
-/// A write of a key, as it was asked for.
+/// A write that was submitted for a key.
 #[derive(Clone, Debug)]
 pub(crate) enum Write {
     Coordinate(Intent),
     Merge(Object),
-    /// Its time and the new expiry.
+    /// A touch, with its timestamp and the new expiry time.
     Touch((u64, u64)),
-    /// Of a tombstone, if it is just this one.
+    /// The collection of a tombstone, conditional on its digest.
     Reap(Key, Digest),
-    /// Of a hint, whatever it is.
+    /// The unconditional removal of a hint.
     Drop,
 }
 
-/// A key's copy, and the writes that may have changed it since, in order.
+/// A key's acknowledged copy, and the later unacknowledged writes that may have changed it, in
+/// order.
 #[derive(Default)]
 pub(crate) struct Copies {
     pub(crate) certain: Option<Object>,
     pub(crate) doubtful: Vec<(Write, Option<Dot>)>,
 }
 
-/// A fact's value, and those that may have replaced it since, in order.
+/// A node metadata entry's acknowledged value, and the later unacknowledged values that may have
+/// replaced it, in order.
 #[derive(Default)]
 pub(crate) struct Values {
     pub(crate) certain: Option<Vec<u8>>,
     pub(crate) doubtful: Vec<Vec<u8>>,
 }
 
-/// What a replica whose copy is `local` has after `write`, if its dot was `dot`.
+/// Returns the copy that results from applying `write`, with the dot `dot`, to the copy `local`.
 pub(crate) fn after(
     local: Option<&Object>,
     write: &Write,
@@ -82,7 +84,7 @@ pub(crate) fn after(
             Ok(local.filter(|copy| !is_it(copy)).cloned())
         }
         (Write::Coordinate(intent), Some(dot)) => {
-            let incarnation = Incarnation(1); // of the model; only the actor shows
+            let incarnation = Incarnation(1); // arbitrary, because only the actor is compared
             let mine = Some(Mine { incarnation, actor: dot.actor });
             let local = local.cloned().map(|copy| copy.with_mine(mine));
             let mut clock = HybridClock::resume(Counter(dot.counter.0 - 1));
@@ -91,11 +93,11 @@ pub(crate) fn after(
             match Object::coordinate(local, intent, minter) {
                 Ok(done) => Ok(Some(done.object.with_mine(None))),
                 Err(refused) => {
-                    wrong(format!("a write was taken that is to be refused: {refused}"))
+                    wrong(format!("the store accepted a write that the model rejects: {refused}"))
                 }
             }
         }
-        (Write::Coordinate(_), None) => wrong("a coordinated write has a dot"),
+        (Write::Coordinate(_), None) => wrong("a coordinated write has no dot"),
     }
 }
 
@@ -105,7 +107,7 @@ pub(crate) fn touch_intent(ends_ms: u64) -> Intent {
     Intent { action: Action::Touch, uses_metadata: true, ..Intent::new(None, record) }
 }
 
-/// A copy after a touch; `None` unless it has exactly one value.
+/// Returns a copy after a touch, or `None` unless the copy has exactly one value.
 pub(crate) fn touched(copy: &Object, (now_ms, ends_ms): (u64, u64)) -> Option<Object> {
     let clock = &mut HybridClock::resume(Counter(0));
     let minter = Minter { incarnation: Incarnation(1), clock, now_ms, fresh_actor: Actor(0) };
@@ -124,19 +126,21 @@ impl Copies {
             return Ok(());
         }
         if !self.doubtful.is_empty() {
-            return wrong("a write is acknowledged after one before it failed");
+            return wrong("a write was acknowledged after an earlier write failed");
         }
         self.certain = after(self.certain.as_ref(), &write, dot)?;
         Ok(())
     }
 
-    /// Takes what a restarted store shows as the truth, if it can be.
+    /// Checks that the copy found after a restart is a possible state, and adopts it as the
+    /// acknowledged copy.
     pub(crate) fn resolve(&mut self, found: Option<Object>) -> Result<(), Failure> {
         let found = found.map(|object| object.with_mine(None));
         let mut state = self.certain.clone();
         let mut possible = vec![state.clone()];
         for (write, dot) in std::mem::take(&mut self.doubtful) {
-            // A write that was not even prepared shows its dot only in what is found.
+            // If a write was never reported as prepared, its dot can only be learned from the
+            // stored copy.
             let dot = dot.or_else(|| dot_of(found.as_ref()?, &write));
             if dot.is_none() && matches!(write, Write::Coordinate(_)) {
                 break;
@@ -149,7 +153,7 @@ impl Copies {
             return Ok(());
         }
         let possible: Vec<String> = possible.iter().map(|copy| shown(copy.as_ref())).collect();
-        let what = format!("found {}, possible {}", shown(found.as_ref()), possible.join(" | "));
+        let what = format!("found {}, expected one of {}", shown(found.as_ref()), possible.join(" | "));
         let covered = |copy: &Object| {
             let upto = copy.clock().upto().iter();
             let dots = upto.map(|(&actor, &counter)| Dot { actor, counter });
@@ -171,7 +175,7 @@ impl Values {
             self.certain = found;
             return Ok(());
         }
-        Err(Failure::Lost(format!("a fact: found {found:?}, not {:?}", self.certain)))
+        Err(Failure::Lost(format!("node metadata entry: found {found:?}, expected {:?}", self.certain)))
     }
 }
 
@@ -181,7 +185,7 @@ fn dot_of(object: &Object, write: &Write) -> Option<Dot> {
     siblings.find(|(_, record)| record.request == intent.record.request).map(|(dot, _)| *dot)
 }
 
-/// An object for people: its clock, and each sibling's length.
+/// Formats an object for failure messages, showing its clock and the length of each sibling.
 pub(crate) fn shown(object: Option<&Object>) -> String {
     let Some(object) = object else { return "nothing".to_owned() };
     let sibling = |(dot, record): (&Dot, &Record)| {
@@ -191,12 +195,12 @@ pub(crate) fn shown(object: Option<&Object>) -> String {
     format!("[{}] {{{}}}", object.clock(), siblings.join(" "))
 }
 
-/// Each value is one that was written, whole.
+/// Checks that every value in an object matches its end-to-end checksum.
 pub(crate) fn check_values(key: &Key, object: &Object) -> Result<(), Failure> {
     for record in object.siblings().values() {
         let value = record.value.as_ref().map(|value| &value.stored()[..]);
         if record.checksum != record::value_checksum(key.bytes(), value) {
-            return wrong(format!("{key:?} has a value nobody wrote"));
+            return wrong(format!("{key:?} has a value that was never written"));
         }
     }
     Ok(())

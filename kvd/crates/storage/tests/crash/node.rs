@@ -1,4 +1,4 @@
-//! A node on a simulated disk, and what it has acknowledged.
+//! A test node on a simulated disk that tracks its acknowledged writes.
 
 use crate::answers::{refuses_everything, wait};
 use crate::model::check_values;
@@ -23,7 +23,7 @@ pub(crate) struct Node {
     pub(crate) requests: u128,
 }
 
-/// The answer to a put, and what was to be put.
+/// A submitted put: its key, its value and the receiver for its result.
 type Put = (Key, Bytes, Answer<()>);
 
 impl Node {
@@ -32,7 +32,7 @@ impl Node {
     }
 
     pub(crate) fn open(&self) -> Result<(Directory, Store), OpenError> {
-        // Reads go to the files and not to a cache of them.
+        // Disable the cache so that reads reach the files.
         let options = StoreOptions {
             cache_bytes: 0,
             write_buffer_bytes: 64 * 1024,
@@ -41,7 +41,7 @@ impl Node {
         };
         let mut directory = Directory::open(self.home.path())?;
         let store = Store::open(&mut directory, Arc::new(self.disk.clone()), &options)?;
-        // As when every other member confirms that it saw no later start.
+        // Resume the incarnation as if every other member had confirmed that it saw no later start.
         directory.resume().into_iter().for_each(|incarnation| store.live_as(incarnation));
         Ok((directory, store))
     }
@@ -67,23 +67,23 @@ impl Node {
         (key, value, synced)
     }
 
-    /// Waits for puts in the order they were sent. Whether all went well.
+    /// Waits for puts in submission order, and returns whether all of them succeeded.
     pub(crate) fn settle(&mut self, puts: Vec<Put>) -> bool {
         let mut well = true;
         for (key, value, synced) in puts {
             match wait(synced).unwrap() {
                 Ok(()) => {
-                    assert!(well, "a write is acknowledged after one before it failed");
+                    assert!(well, "a write was acknowledged after an earlier write failed");
                     self.acked.insert(key, value);
                 }
                 Err(StoreError::Stopped(_)) => well = false,
-                Err(other) => panic!("a write was answered with: {other}"),
+                Err(other) => panic!("unexpected write error: {other}"),
             }
         }
         well
     }
 
-    /// Puts a few keys at a time until one fails.
+    /// Writes a few keys at a time until a put fails.
     pub(crate) fn put_until_stopped(&mut self, store: &Store, length: usize) {
         for round in 0..2_000 {
             let puts = (0..4).map(|i| self.put(store, (round * 4 + i) % 64, length)).collect();
@@ -91,7 +91,7 @@ impl Node {
                 return;
             }
         }
-        panic!("the fault never shows");
+        panic!("the injected fault never stopped the store");
     }
 
     pub(crate) fn put_all_of(&mut self, store: &Store, keys: u32) {
@@ -99,10 +99,10 @@ impl Node {
         assert!(self.settle(puts));
     }
 
-    /// Whatever was acknowledged is read, or what was written over it since and is in doubt.
+    /// Asserts that every key has its acknowledged value, or a later value whose write is in doubt.
     pub(crate) fn has_all_acked(&self, store: &Store) {
         for (key, value) in &self.acked {
-            let object = store.read(key).unwrap().expect("it was acknowledged");
+            let object = store.read(key).unwrap().expect("an acknowledged key is missing");
             check_values(key, &object).unwrap();
             let newest = object.siblings().values().next_back().unwrap();
             let number = |value: &Bytes| {
@@ -112,13 +112,13 @@ impl Node {
             };
             assert!(
                 number(newest.value.as_ref().unwrap().stored()) >= number(value),
-                "{key:?} is old"
+                "{key:?} has a stale value"
             );
         }
     }
 
-    /// Hurts a running store, which must stop and lose nothing, whether it is then the process
-    /// that ends or the power.
+    /// Injects a fault into a running store, and asserts that the store stops and loses no data
+    /// after either a process restart or a power loss.
     pub(crate) fn stops_and_loses_nothing(hurt: impl Fn(&SimDisk), length: usize, reason: &str) {
         for power_fails in [false, true] {
             let mut node = Self::new();
@@ -128,7 +128,7 @@ impl Node {
             node.put_until_stopped(&store, length);
             refuses_everything(&store, node.acked.keys().next().unwrap()).unwrap();
             let why = store.stopped().borrow().clone().unwrap();
-            assert!(why.contains(reason), "{why:?} does not say {reason:?}");
+            assert!(why.contains(reason), "{why:?} does not contain {reason:?}");
             drop((store, directory));
             node.disk.hurt_no_more();
             node.disk = match power_fails {
@@ -137,8 +137,8 @@ impl Node {
             };
             let (directory, store) = node.open().unwrap();
             node.has_all_acked(&store);
-            // What a restarted store shows, it must keep: a reader may have acted on it. A sync
-            // that failed has left the cache with what the disk does not have.
+            // A value returned after a restart must be durable, because a reader may have acted on
+            // it. A failed sync leaves data in the page cache that is not on the disk.
             node.acked = node.shown_by(&store);
             node.put_all_of(&store, 5);
             drop((store, directory));
@@ -148,7 +148,7 @@ impl Node {
         }
     }
 
-    /// The newest value that is read of each key.
+    /// Reads the newest value of each key from the store.
     pub(crate) fn shown_by(&self, store: &Store) -> BTreeMap<Key, Bytes> {
         let newest = |key: &Key| {
             let object = store.read(key).unwrap()?;
@@ -163,8 +163,8 @@ pub(crate) fn key(name: u32) -> Key {
     Key::new(KeyspaceId::of("default"), format!("key-{name}").into()).unwrap()
 }
 
-/// A directory for an identity; in memory where there is one, for what a real disk does is not
-/// what is tested here.
+/// Creates a temporary directory for the identity file. Uses memory if possible, because the
+/// behavior of a real disk is not under test.
 pub(crate) fn home() -> tempfile::TempDir {
     let memory = Path::new("/dev/shm");
     if memory.is_dir() {

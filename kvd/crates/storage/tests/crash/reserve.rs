@@ -1,4 +1,4 @@
-//! The reserve, on a disk that somebody else fills.
+//! Tests of the disk reserve on a disk that another process fills.
 
 use crate::answers::wait;
 use crate::node::Node;
@@ -9,14 +9,14 @@ use std::ops::Range;
 use std::thread;
 use std::time::Duration;
 
-/// A disk, and the reserve on it, bytes.
+/// The capacity of the simulated disk and the size of the reserve on it, in bytes.
 const SMALL_DISK: u64 = 400 << 20;
 const RESERVE: u64 = 32 << 20;
 
 #[test]
 fn with_the_reserve_a_store_on_a_full_disk_goes_on_and_stops_cleanly() {
     goes_on_with_the_reserve(SimDisk::capacity);
-    // Of which the disk says nothing.
+    // A quota is not reflected in the reported free space.
     goes_on_with_the_reserve(SimDisk::quota);
 }
 
@@ -27,17 +27,17 @@ fn goes_on_with_the_reserve(limit: fn(&SimDisk, u64)) {
     assert!(store.tend_reserve().unwrap());
     assert_eq!(node.disk.bytes_of("reserve").len() as u64, RESERVE);
     node.put_all_of(&store, 20);
-    // Somebody else takes all there is.
+    // Another process uses all the free space.
     limit(&node.disk, node.disk.used_bytes());
-    assert!(store.tend_reserve().unwrap(), "nobody needs it yet");
+    assert!(store.tend_reserve().unwrap(), "the reserve is not needed yet");
     for round in 0..20 {
         let puts = (0..20).map(|i| node.put(&store, round + i, 3_000)).collect();
         assert!(node.settle(puts), "{:?}", store.stopped().borrow());
     }
-    assert!(!store.tend_reserve().unwrap(), "it was needed, and is not made of its own room");
+    assert!(!store.tend_reserve().unwrap(), "the released reserve must not be recreated yet");
     node.has_all_acked(&store);
     let life = directory.incarnation();
-    directory.stopped_cleanly(store.close().expect("a clean stop")).unwrap();
+    directory.stopped_cleanly(store.close().expect("the shutdown should be clean")).unwrap();
     drop((store, directory));
     node.disk = node.disk.power_loss(&mut Rng::new(9));
 
@@ -45,7 +45,7 @@ fn goes_on_with_the_reserve(limit: fn(&SimDisk, u64)) {
     assert_eq!(directory.incarnation(), life);
     assert!(!store.tend_reserve().unwrap());
     limit(&node.disk, SMALL_DISK);
-    assert!(store.tend_reserve().unwrap(), "there is room again");
+    assert!(store.tend_reserve().unwrap(), "space is available again");
     assert_eq!(node.disk.bytes_of("reserve").len() as u64, RESERVE);
     node.has_all_acked(&store);
 }
@@ -57,7 +57,7 @@ fn gaps_are_closed_on_a_disk_that_somebody_else_fills() {
     disk.capacity(SMALL_DISK);
     let (_directory, store) = node.open().unwrap();
     assert!(store.tend_reserve().unwrap());
-    // One in eight stays, so that nothing is empty by itself.
+    // Every eighth value stays live, so that no segment becomes empty without relocation.
     let mut write = |names: Range<u32>| {
         for name in names {
             let put = node.put(&store, if name % 8 == 0 { 100 + name } else { name % 8 }, 100_000);
@@ -87,7 +87,7 @@ fn a_reserve_found_at_the_start_is_used_if_the_start_needs_it() {
     node.disk.capacity(SMALL_DISK);
     let (directory, store) = node.open().unwrap();
     node.put_all_of(&store, 64);
-    drop((store, directory)); // what is in the log is still to be brought in
+    drop((store, directory)); // leaves unflushed writes in the log
     node.disk.capacity(node.disk.used_bytes());
     node.disk = node.disk.restart();
     let (_directory, store) = node.open().unwrap();
@@ -111,21 +111,21 @@ fn a_quota_met_while_the_log_is_written_is_found_before_a_checkpoint_needs_it() 
     node.disk.capacity(SMALL_DISK);
     let (_directory, store) = node.open().unwrap();
     assert!(store.tend_reserve().unwrap());
-    // The thread that makes checkpoints is kept busy until the log is being written.
+    // Block the checkpoint thread until a log write is in progress.
     let compacting = node.disk.hold("kvd-checkpoint", Operation::Look);
     store.compact();
     compacting.wait();
     let puts = (0..20).map(|name| node.put(&store, name, 3_000)).collect();
     assert!(node.settle(puts));
     let done = store.checkpoint();
-    (0..2).for_each(|_| node.put_all_of(&store, 1)); // the second is written after that is begun
+    (0..2).for_each(|_| node.put_all_of(&store, 1)); // the second put follows the freeze
     let log = node.disk.hold("kvd-writer", Operation::Sync);
     let put = node.put(&store, 0, 300);
     log.wait();
     let checkpoint = node.disk.hold("kvd-checkpoint", Operation::Look);
     compacting.go_on();
     checkpoint.wait();
-    node.disk.quota(node.disk.used_bytes()); // somebody else takes all there is
+    node.disk.quota(node.disk.used_bytes()); // another process uses all the space
     checkpoint.go_on();
     log.go_on();
     assert_eq!(wait(done).unwrap(), Ok(()));
@@ -143,7 +143,7 @@ fn the_reserve_is_made_again_though_writes_go_on() {
         node.put_all_of(&store, 20);
         node.disk.quota(node.disk.used_bytes());
         wait(store.checkpoint()).unwrap().unwrap();
-        assert!(!store.tend_reserve().unwrap(), "the checkpoint needed it");
+        assert!(!store.tend_reserve().unwrap(), "the checkpoint should have released the reserve");
         node.disk.quota(SMALL_DISK);
         let writing = node.disk.hold(writer, Operation::Sync);
         let put = node.put(&store, 0, 300);
@@ -156,10 +156,10 @@ fn the_reserve_is_made_again_though_writes_go_on() {
             look.wait();
             look.go_on();
             if writer == "kvd-checkpoint" {
-                node.put_all_of(&store, 5); // a checkpoint may take long: no write waits for it
+                node.put_all_of(&store, 5); // writes must not wait for a slow checkpoint
             }
             writing.go_on();
-            assert_eq!(tended.join().unwrap(), Ok(true), "while {writer} wrote");
+            assert_eq!(tended.join().unwrap(), Ok(true), "while {writer} was writing");
         });
         assert_eq!(wait(done).unwrap(), Ok(()));
         assert!(node.settle(vec![put]));

@@ -1,4 +1,4 @@
-//! Random runs: writes, crashes and restarts, each compared with a model.
+//! Randomized runs of writes, crashes and restarts, checked against a model.
 
 mod writes;
 
@@ -25,56 +25,56 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use writes::Sent;
 
-/// Crashes that the model test goes through, at least.
+/// The minimum total number of crashes that the model test simulates.
 const CRASHES: u64 = 1_000;
 
-/// Crashes of one node after each other, at most.
+/// The number of crashes after which a run ends.
 const CRASHES_OF_A_RUN: u64 = 6;
 
-/// Runs in which a lie about syncs must be found out.
+/// The number of runs within which ignored syncs must be detected as data loss.
 const RUNS_TO_CATCH_A_LIE: u64 = 30;
 
-/// Replays of one seed, because threads interleave as they like.
+/// The number of times that one seed is replayed, because thread scheduling is not deterministic.
 const REPLAYS: u64 = 50;
 
-/// Another replica, which writes on its own and sends what it has.
+/// A simulated second replica, which makes its own writes and sends its copies to the store.
 struct Peer {
     copies: BTreeMap<Key, Object>,
     clock: HybridClock,
 }
 
-/// A node and what it has answered for.
+/// One randomized run: a node and the model of its acknowledged writes.
 struct Run {
     rng: Rng,
-    /// Where the node's identity is; its data is on `disk`.
+    /// The directory that holds the node's identity file. The node's data is on `disk`.
     home: tempfile::TempDir,
     disk: SimDisk,
     node: Option<(Directory, Store)>,
     options: StoreOptions,
     keys: Vec<Key>,
     copies: BTreeMap<Key, Copies>,
-    /// What it keeps for [`ABSENT`].
+    /// The model of the hints stored for [`HINT_TARGET`].
     hints: BTreeMap<Key, Copies>,
     facts: BTreeMap<&'static str, Values>,
     peer: Peer,
-    /// The actors that this life has minted.
+    /// The actors created by the current incarnation.
     actors: BTreeMap<Key, Actor>,
     life: Option<Incarnation>,
-    /// Whether a crash now must end this life. One while a store that stopped cleanly is being
-    /// opened need not.
+    /// Whether a dot has been created since the last clean shutdown, so that a crash must end the
+    /// incarnation. A crash while opening a cleanly stopped store need not end it.
     minted_since_stop: bool,
     dots: BTreeSet<Dot>,
     counter_acked: Counter,
     now_ms: u64,
     requests: u128,
     crashes: u64,
-    /// How far the log had got, as peers were told.
+    /// The highest log position that peers could have been sent.
     told: u64,
-    /// What happened to the node, for a failure's message.
+    /// The sequence of node events, included in failure messages.
     story: Vec<&'static str>,
 }
 
-/// A node that is away.
+/// The UID of an unavailable node for which hints are stored.
 const ABSENT: Uid = Uid(77);
 
 impl Run {
@@ -82,12 +82,12 @@ impl Run {
         let mut rng = Rng::new(seed);
         let disk = SimDisk::new(rng.bits());
         let key = |i: u64| {
-            // Some keys are in two keyspaces, under one token.
+            // Some keys exist in both keyspaces, with the same token.
             let keyspace = if i < 16 { "default" } else { "other" };
             Key::new(KeyspaceId::of(keyspace), Bytes::from(format!("key-{}", i % 16))).unwrap()
         };
         let write_buffer_bytes = *rng.pick(&[8, 16, 32, 64]) * 1024;
-        // Small ones are soon full of gaps, and collected.
+        // Small segments accumulate dead bytes quickly, which exercises garbage collection.
         let segment_bytes = *rng.pick(&[32 << 10, 128 << 10, 16 << 20]);
         Self {
             disk,
@@ -118,10 +118,10 @@ impl Run {
         }
     }
 
-    /// Lives and crashes.
+    /// Runs the workload through several crashes and restarts.
     fn go(&mut self, lies: bool) -> Result<(), Failure> {
         self.open(false)?;
-        self.disk.lie_about_syncs(lies); // from here on, for without its files nothing opens
+        self.disk.lie_about_syncs(lies); // only now, because the store needs durable files to open
         while self.crashes < CRASHES_OF_A_RUN {
             self.arm();
             for _ in 0..self.rng.below(25) + 1 {
@@ -136,9 +136,9 @@ impl Run {
         Ok(())
     }
 
-    /// Lets the disk fail some time from now.
+    /// Schedules a disk failure after a random number of operations.
     fn arm(&mut self) {
-        // Small numbers as often as large ones.
+        // Choose the magnitude first, so that small counts are as likely as large ones.
         let magnitude = self.rng.below(9) + 1;
         let operations = self.rng.below(1 << magnitude);
         match self.rng.below(8) {
@@ -152,7 +152,7 @@ impl Run {
         &self.node.as_ref().unwrap().1
     }
 
-    /// Power lost, or the process killed. A disk that met a fault is a good one from here on.
+    /// Simulates a power loss or a process kill. The disk has no pending faults afterwards.
     fn crash(&mut self) {
         let killed = self.rng.one_in(4);
         self.disk = match killed {
@@ -167,17 +167,17 @@ impl Run {
         self.crashes += 1;
     }
 
-    /// Opens the store, through further crashes, and compares it with the model.
+    /// Opens the store, retrying through further crashes, and compares it with the model.
     fn open(&mut self, stopped_cleanly: bool) -> Result<(), Failure> {
         let mut stopped_cleanly = stopped_cleanly;
         loop {
-            // The first start is hurt more often than others: there is only one in a run.
+            // Inject faults more often into the first start, because each run has only one.
             if self.rng.one_in(if self.life.is_none() { 2 } else { 6 }) {
                 self.arm();
             }
             let mut directory = match Directory::open(self.home.path()) {
                 Ok(directory) => directory,
-                Err(error) => return wrong(format!("the directory does not open: {error}")),
+                Err(error) => return wrong(format!("failed to open the data directory: {error}")),
             };
             let opened = Store::open(&mut directory, Arc::new(self.disk.clone()), &self.options);
             self.disk.hurt_no_more();
@@ -189,7 +189,7 @@ impl Run {
                     return self.compare();
                 }
                 Err(error) if !self.disk.is_hurt() => {
-                    return wrong(format!("the store does not open: {error}"));
+                    return wrong(format!("failed to open the store: {error}"));
                 }
                 _ => {
                     drop((opened, directory));
@@ -207,20 +207,20 @@ impl Run {
         clean: bool,
     ) -> Result<(), Failure> {
         if directory.has_lost_data() {
-            return Err(Failure::Lost("a crash was taken for a loss of data".into()));
+            return Err(Failure::Lost("a crash was misreported as data loss".into()));
         }
-        // As when every other member confirms that it saw no later start.
+        // Resume the incarnation as if every other member had confirmed that it saw no later start.
         directory.resume().into_iter().for_each(|incarnation| store.live_as(incarnation));
         let life = Some(directory.incarnation());
         let recovered = directory.start().recovered;
         if recovered < self.told {
-            return wrong(format!("the log begins at {recovered}, peers were told {}", self.told));
+            return wrong(format!("recovered log position {recovered} is below the announced position {}", self.told));
         }
         if clean && life != self.life {
-            return wrong("a clean stop ended the incarnation");
+            return wrong("the incarnation changed after a clean shutdown");
         }
         if !clean && self.minted_since_stop && life == self.life {
-            return wrong("the incarnation outlived a crash");
+            return wrong("the incarnation was resumed after a crash");
         }
         if life != self.life {
             self.actors.clear();
@@ -230,14 +230,14 @@ impl Run {
         Ok(())
     }
 
-    /// Compares everything with the model.
+    /// Compares all records, hints and node metadata entries with the model.
     fn compare(&mut self) -> Result<(), Failure> {
         let (_, store) = self.node.as_ref().unwrap();
         let mut present: BTreeMap<Key, Object> = BTreeMap::new();
         for key in &self.keys {
             let found = match store.read(key) {
                 Ok(found) => found,
-                Err(error) => return wrong(format!("{key:?} cannot be read: {error}")),
+                Err(error) => return wrong(format!("failed to read {key:?}: {error}")),
             };
             if let Some(object) = &found {
                 check_values(key, object)?;
@@ -254,45 +254,45 @@ impl Run {
             let found = store.hint(ABSENT, key).map_err(|e| Failure::Wrong(e.to_string()))?;
             kept += u64::from(found.is_some());
             hints.resolve(found).map_err(|failure| match failure {
-                Failure::Lost(what) => Failure::Lost(format!("hint of {key:?}: {what}")),
-                Failure::Wrong(what) => Failure::Wrong(format!("hint of {key:?}: {what}")),
+                Failure::Lost(what) => Failure::Lost(format!("hint for {key:?}: {what}")),
+                Failure::Wrong(what) => Failure::Wrong(format!("hint for {key:?}: {what}")),
             })?;
         }
         let counted = store.hint_totals().get(&ABSENT).map_or(0, |totals| totals.keys);
         if counted != kept {
-            return wrong(format!("{kept} hints are kept, {counted} are counted"));
+            return wrong(format!("{kept} hints are stored, but the totals report {counted}"));
         }
         for name in FACTS {
             let found = store.fact(name).map_err(|error| Failure::Wrong(error.to_string()))?;
             self.facts.entry(name).or_default().resolve(found)?;
         }
         if let Some(left) = self.disk.list().unwrap().iter().find(|name| name.ends_with(".new")) {
-            return wrong(format!("{left} is left of a compaction"));
+            return wrong(format!("a compaction left the file {left} behind"));
         }
         let limit = self.rng.below(9) as usize + 1;
         let scanned = scan_all(store, limit)?;
         if scanned != present {
             let names = |copies: &BTreeMap<Key, Object>| format!("{:?}", copies.keys());
             let (scanned, present) = (names(&scanned), names(&present));
-            return wrong(format!("a scan shows {scanned}, reads show {present}"));
+            return wrong(format!("a scan returned {scanned}, but reads returned {present}"));
         }
         if self.rng.one_in(2) {
-            return Ok(()); // and what was read back may meet the next crash before it is in the database
+            return Ok(()); // leave the replayed memtable unflushed for the next crash
         }
         wait(store.checkpoint())?.map_err(|error| Failure::Wrong(error.to_string()))?;
         check_derived(store, &present)?;
         match store.facts().keys {
             keys if keys == present.len() as u64 => Ok(()),
-            keys => wrong(format!("{keys} keys are counted, {} are there", present.len())),
+            keys => wrong(format!("the key count is {keys}, but {} keys are stored", present.len())),
         }
     }
 
-    /// Does something. False once the store has stopped.
+    /// Performs one random action. Returns false once the store has stopped.
     fn act(&mut self) -> Result<bool, Failure> {
         match self.rng.below(24) {
             0 => return self.close_and_open(),
             3 | 4 => {
-                // It goes on beside what follows, checkpoints among it.
+                // The compaction runs concurrently with the following writes and checkpoints.
                 self.store().compact();
                 for _ in 0..self.rng.below(12) {
                     let mut sent: Vec<Sent> = (0..4).map(|_| self.send()).collect();
@@ -307,7 +307,7 @@ impl Run {
                 let checkpoint = self.store().checkpoint();
                 return self.settle(vec![Sent::Checkpoint(checkpoint)]);
             }
-            // Nobody waits for this one: what it brings in may stay in a run.
+            // Do not wait for this checkpoint, so that its records may stay in a sorted run.
             5..=8 => drop(self.store().checkpoint()),
             _ => {}
         }
@@ -321,7 +321,7 @@ impl Run {
         let Some(mark) = store.close() else {
             return match self.disk.is_hurt() {
                 true => Ok(false),
-                false => wrong(format!("no clean stop: {:?}", *store.stopped().borrow())),
+                false => wrong(format!("the clean shutdown failed: {:?}", *store.stopped().borrow())),
             };
         };
         directory.stopped_cleanly(mark).unwrap();
@@ -329,7 +329,7 @@ impl Run {
         self.minted_since_stop = false;
         self.story.push("stopped cleanly");
         self.disk.hurt_no_more();
-        // After a clean stop there is nothing left that a power loss could take.
+        // After a clean shutdown, a power loss must not lose anything.
         if self.rng.one_in(2) {
             self.disk = self.disk.power_loss(&mut self.rng);
             self.story.push("lost power");
@@ -340,7 +340,7 @@ impl Run {
     }
 }
 
-/// What is derived from the records, the tree and the list of tombstones, is as they are.
+/// Checks that the Merkle tree and the tombstone index match the records.
 fn check_derived(store: &Store, present: &BTreeMap<Key, Object>) -> Result<(), Failure> {
     let failed = |error: StoreError| Failure::Wrong(error.to_string());
     let whole = [Span { first: 0, leaves: LEAVES }];
@@ -352,7 +352,7 @@ fn check_derived(store: &Store, present: &BTreeMap<Key, Object>) -> Result<(), F
     }
     for (keyspace, leaves) in trees {
         if store.sums(keyspace, &whole).map_err(failed)? != merkle::sums(&whole, leaves) {
-            return wrong("the tree is not that of the records");
+            return wrong("the Merkle tree does not match the records");
         }
     }
     let listed: BTreeSet<Key> = store.tombstones(None, 1000).map_err(failed)?.into_iter().collect();
@@ -360,12 +360,12 @@ fn check_derived(store: &Store, present: &BTreeMap<Key, Object>) -> Result<(), F
     let deleted: BTreeSet<Key> =
         present.iter().filter(|(_, object)| deleted(object)).map(|(key, _)| key.clone()).collect();
     if listed != deleted {
-        return wrong(format!("{listed:?} are listed as tombstones, {deleted:?} are"));
+        return wrong(format!("the tombstone index lists {listed:?}, expected {deleted:?}"));
     }
     Ok(())
 }
 
-/// One run; a panic is a failure too.
+/// Executes one run and returns its number of crashes. A panic is reported as a failure.
 fn run(seed: u64, lies: bool) -> Result<u64, Failure> {
     let run = || {
         let mut run = Run::new(seed);
@@ -382,7 +382,7 @@ fn run(seed: u64, lies: bool) -> Result<u64, Failure> {
             Err(failure) => Err(story(failure, &run)),
         }
     };
-    catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|_| wrong("a panic"))
+    catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|_| wrong("the run panicked"))
 }
 
 #[test]
@@ -403,7 +403,8 @@ fn whatever_was_acknowledged_survives_every_crash() {
             match run(seed, false) {
                 Ok(more) => crashes.fetch_add(more, Ordering::Relaxed),
                 Err(why) => panic!(
-                    "seed {seed}: {why}\nreplay it: KVD_SEED={seed} cargo test -p kvd --test crash whatever"
+                    "seed {seed}: {why}\nreplay with: KVD_SEED={seed} cargo test -p kvd-storage \
+                     --test crash acknowledged_writes"
                 ),
             };
         }
@@ -428,8 +429,9 @@ fn a_disk_that_lies_about_syncs_is_found_out() {
         match run(seed, true) {
             Err(Failure::Lost(_)) => return,
             Err(other) => outcomes.push(other.to_string()),
-            Ok(_) => outcomes.push("nothing noticed".to_owned()),
+            Ok(_) => outcomes.push("no failure detected".to_owned()),
         }
     }
-    panic!("{RUNS_TO_CATCH_A_LIE} runs from seed {first} on lost nothing: {outcomes:#?}");
+    panic!("no data loss detected in {RUNS_TO_CATCH_A_LIE} runs starting from seed {first}: \
+         {outcomes:#?}");
 }

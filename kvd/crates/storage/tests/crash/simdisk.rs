@@ -1,9 +1,11 @@
-//! A disk that loses power: every file has what is on the platter and what is in the cache.
+//! A simulated disk that can lose power. Every file has a durable image and a cached image.
 //!
-//! What was not synced is lost or kept sector by sector, names are kept up to any point in the
-//! order they changed in, a length may stay behind, a cache may be written back at any time. A
-//! sync that fails leaves its sectors clean and lost, as Linux does. Nothing here reads a clock or
-//! the system's random source: the same calls from one thread give the same disk.
+//! On power loss, each unsynced sector is independently lost or kept, a prefix of the unsynced
+//! directory changes is kept, and a file's length may revert. The cache may write back sectors at
+//! any time. As on Linux, a failed sync marks its sectors clean without writing them.
+//!
+//! The simulation uses no clock and no system randomness, so the same calls from one thread always
+//! produce the same disk.
 
 mod tests;
 
@@ -16,40 +18,40 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Duration;
 
-/// What a disk writes whole or not at all, bytes.
+/// The unit that a disk writes atomically, in bytes.
 const SECTOR: usize = 512;
 
-/// What is shared between the two images of a file until it is written, bytes.
+/// The unit of copy-on-write sharing between the two images of a file, in bytes.
 const PAGE: usize = 4096;
 
 const SECTORS_OF_PAGE: usize = PAGE / SECTOR;
 
-/// One write in so many makes the cache write something back by itself.
+/// On average, one in this many writes triggers a spontaneous cache write-back.
 const WRITE_BACK_ONE_IN: u64 = 16;
 
-/// A thread that is to be held gets to its operation within this, unless something is stuck.
+/// The time within which a thread must reach its breakpoint before the test is considered stuck.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Errors of the operating system.
+/// The error number for an I/O error.
 pub(crate) const EIO: i32 = 5;
-/// No room.
+/// The error number for a full disk.
 pub(crate) const ENOSPC: i32 = 28;
-/// No room for this user.
+/// The error number for an exhausted disk quota.
 pub(crate) const EDQUOT: i32 = 122;
-/// No error of the operating system: whoever calls panics.
+/// A pseudo error number that makes the calling thread panic.
 pub(crate) const PANIC: i32 = -1;
 
-/// A small random source that a seed determines (SplitMix64).
+/// A small deterministic random number generator (SplitMix64).
 #[derive(Clone, Debug)]
 pub(crate) struct Rng(u64);
 
 impl Rng {
-    /// The source that `seed` determines.
+    /// Creates a generator from a seed.
     pub(crate) fn new(seed: u64) -> Self {
         Self(seed)
     }
 
-    /// 64 random bits.
+    /// Returns 64 random bits.
     pub(crate) fn bits(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
@@ -58,23 +60,23 @@ impl Rng {
         z ^ (z >> 31)
     }
 
-    /// Less than `end`, which is not 0.
+    /// Returns a random number less than `end`, which must not be 0.
     pub(crate) fn below(&mut self, end: u64) -> u64 {
         self.bits() % end
     }
 
-    /// True once in `n` times.
+    /// Returns true with probability `1/n`.
     pub(crate) fn one_in(&mut self, n: u64) -> bool {
         self.below(n) == 0
     }
 
-    /// One of `from`.
+    /// Returns a random element of `from`.
     pub(crate) fn pick<'a, T>(&mut self, from: &'a [T]) -> &'a T {
         &from[self.below(from.len() as u64) as usize]
     }
 }
 
-/// A handle on the disk; all clones are the same disk.
+/// A handle to a simulated disk. All clones refer to the same disk.
 #[derive(Clone)]
 pub(crate) struct SimDisk(Arc<Mutex<State>>);
 
@@ -84,20 +86,20 @@ struct State {
     files_made: usize,
     names: BTreeMap<String, usize>,
     names_durable: BTreeMap<String, usize>,
-    /// What was done to names since they were last synced, in order.
+    /// The directory changes since the last directory sync, in order.
     names_changed: Vec<NameChange>,
     rng: Option<Rng>,
     dead: bool,
     lies: bool,
-    /// Operations that change something, counted; the power fails at the one numbered so.
+    /// The number of mutating operations so far. The power fails when it reaches `crash_at`.
     operations: u64,
     crash_at: Option<u64>,
     faults: Vec<Fault>,
     holds: Vec<Hold>,
-    /// One of the faults has been met.
+    /// Whether an injected fault has been triggered.
     hurt: bool,
     capacity: Option<u64>,
-    /// The same, of which nobody is told.
+    /// A space limit that, unlike `capacity`, is not reflected in the reported free space.
     quota: Option<u64>,
 }
 
@@ -107,29 +109,29 @@ enum NameChange {
     Removed(String),
 }
 
-/// What is done to a disk.
+/// The kind of a disk operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Operation {
-    /// Of a file's bytes.
+    /// A read from a file.
     Read,
-    /// Of a file's bytes.
+    /// A write to a file.
     Write,
-    /// Of a file, or of the names.
+    /// A sync of a file or of the directory.
     Sync,
-    /// At the room there is.
+    /// A query of the free disk space.
     Look,
 }
 
 struct Fault {
     operation: Operation,
-    /// In the names of the files that are hurt.
+    /// The fault affects files whose names contain this string.
     name_part: String,
-    /// Operations that still go well.
+    /// The number of operations that still succeed before the fault is triggered.
     skip: u64,
     errno: i32,
 }
 
-/// A thread that is to be held at its next operation of a kind.
+/// A request to pause a thread at its next operation of a given kind.
 struct Hold {
     thread: &'static str,
     operation: Operation,
@@ -137,51 +139,53 @@ struct Hold {
     go_on: Receiver<()>,
 }
 
-/// A thread that is held in an operation, or will be. It goes on when this is dropped.
+/// The handle to a thread that is or will be paused at a breakpoint. Dropping the handle resumes
+/// the thread.
 pub(crate) struct Held {
     reached: Receiver<()>,
     go_on: Sender<()>,
 }
 
 impl Held {
-    /// Waits until the thread is there.
+    /// Waits until the thread reaches the breakpoint.
     pub(crate) fn wait(&self) {
-        self.reached.recv_timeout(PATIENCE).expect("the thread gets there");
+        self.reached.recv_timeout(PATIENCE).expect("the thread did not reach the breakpoint");
     }
 
-    /// Lets the thread go on, which [`Held::wait`] saw there, and returns when it does.
+    /// Resumes the thread after [`BreakpointHandle::wait`], and returns once it is running again.
     pub(crate) fn go_on(self) {
         drop(self.go_on);
-        self.reached.recv_timeout(PATIENCE).expect("the thread goes on");
+        self.reached.recv_timeout(PATIENCE).expect("the thread did not resume");
     }
 }
 
-/// A file, whatever its name.
+/// The contents of a file, independent of its name.
 #[derive(Default)]
 struct File {
     durable: Image,
     cached: Image,
-    /// Sectors written since the last sync: a bit each, by page.
+    /// The sectors written since the last sync, as one bit mask per page.
     dirty: BTreeMap<usize, u8>,
-    /// Lengths since the last sync. A crash leaves one of them.
+    /// The lengths that the file has had since the last sync. A crash may leave any of them.
     lengths: Vec<u64>,
 }
 
 #[derive(Clone, Default)]
 struct Image {
     len: u64,
-    /// `None`: a hole, which reads as zeros and takes no room.
+    /// The pages of the image. `None` is a hole, which reads as zeros and uses no space.
     pages: Vec<Option<Arc<[u8; PAGE]>>>,
 }
 
 impl SimDisk {
-    /// An empty disk. The seed decides what its cache writes back by itself and how writes tear.
+    /// Creates an empty disk. The seed determines spontaneous write-backs and how writes are torn.
     pub(crate) fn new(seed: u64) -> Self {
         let state = State { rng: Some(Rng::new(seed)), ..State::default() };
         Self(Arc::new(Mutex::new(state)))
     }
 
-    /// The power fails. What is left is the new disk; this one answers nothing but errors.
+    /// Simulates a power loss, and returns a new disk with the surviving data. All further
+    /// operations on this handle fail.
     pub(crate) fn power_loss(&self, rng: &mut Rng) -> Self {
         let mut state = self.state();
         let keep_of_all = *rng.pick(&[0, 0, 10, 50, 90, 100, 100]);
@@ -203,8 +207,8 @@ impl SimDisk {
         state.become_new(files, names.clone(), names, Vec::new())
     }
 
-    /// The process is killed: nothing is lost, nothing is synced. This handle is of the old
-    /// process, and answers nothing but errors.
+    /// Simulates a process kill, which neither loses nor syncs cached data. Returns the handle for
+    /// the new process. All further operations on this handle fail.
     pub(crate) fn restart(&self) -> Self {
         let mut state = self.state();
         let files = std::mem::take(&mut state.files);
@@ -214,19 +218,20 @@ impl SimDisk {
         state.become_new(files, names, durable, changed)
     }
 
-    /// From now on syncs say they did it, and do nothing.
+    /// Sets whether syncs report success without making anything durable.
     pub(crate) fn lie_about_syncs(&self, lies: bool) {
         self.state().lies = lies;
     }
 
-    /// Lets `operations` more succeed that write, sync, cut or name; then the power fails in the
-    /// middle of one. A write is torn between two of its sectors.
+    /// Schedules a power loss after `operations` more writes, syncs, truncations or directory
+    /// changes have succeeded. An interrupted write is torn at a sector boundary.
     pub(crate) fn crash_after(&self, operations: u64) {
         let mut state = self.state();
         state.crash_at = Some(state.operations + operations + 1);
     }
 
-    /// Takes back [`SimDisk::crash_after`] and all faults; what has happened, has.
+    /// Cancels [`SimDisk::crash_after`], all injected faults and all space limits. Past failures
+    /// are not undone.
     pub(crate) fn hurt_no_more(&self) {
         let mut state = self.state();
         state.crash_at = None;
@@ -234,30 +239,31 @@ impl SimDisk {
         (state.capacity, state.quota) = (None, None);
     }
 
-    /// Whether the power has failed, or a fault was met.
+    /// Returns whether the power has failed or an injected fault has been triggered.
     pub(crate) fn is_hurt(&self) -> bool {
         let state = self.state();
         state.dead || state.hurt
     }
 
-    /// After `skip` more writes to files named so, each fails, and what it wrote is anyone's
-    /// guess.
+    /// Makes writes to files whose names contain `name_part` fail, after `skip` more have
+    /// succeeded. A failed write may be partially applied.
     pub(crate) fn fail_writes(&self, name_part: &str, skip: u64, errno: i32) {
         self.fault(Operation::Write, name_part, skip, errno);
     }
 
-    /// After `skip` more syncs of files named so, each fails, and what was to be synced is lost.
-    /// An empty `name_part` is in every name, and means the syncs of names too.
+    /// Makes syncs of files whose names contain `name_part` fail, after `skip` more have succeeded.
+    /// The unsynced data is lost. An empty `name_part` matches every file, and also directory
+    /// syncs.
     pub(crate) fn fail_syncs(&self, name_part: &str, skip: u64, errno: i32) {
         self.fault(Operation::Sync, name_part, skip, errno);
     }
 
-    /// Reads of files named so fail.
+    /// Makes reads from files whose names contain `name_part` fail.
     pub(crate) fn fail_reads(&self, name_part: &str) {
         self.fault(Operation::Read, name_part, 0, EIO);
     }
 
-    /// Holds the thread of this name at its next operation of a kind.
+    /// Pauses the named thread at its next operation of the given kind.
     pub(crate) fn hold(&self, thread: &'static str, operation: Operation) -> Held {
         let (reached, when_reached) = mpsc::channel();
         let (let_go, go_on) = mpsc::channel();
@@ -265,7 +271,7 @@ impl SimDisk {
         Held { reached: when_reached, go_on: let_go }
     }
 
-    /// Waits here if this thread is to be held.
+    /// Blocks the calling thread if a breakpoint matches it and the operation.
     fn pause(&self, operation: Operation) {
         let here = thread::current();
         let is_it = |hold: &Hold| hold.operation == operation && here.name() == Some(hold.thread);
@@ -273,32 +279,32 @@ impl SimDisk {
         let hold = state.holds.iter().position(is_it).map(|at| state.holds.remove(at));
         drop(state);
         if let Some(hold) = hold {
-            let _ = hold.reached.send(()); // nobody need wait for it
-            let _ = hold.go_on.recv(); // or the test is over
+            let _ = hold.reached.send(()); // the test may not be waiting
+            let _ = hold.go_on.recv(); // also returns when the handle is dropped
             let _ = hold.reached.send(());
         }
     }
 
-    /// What all files together may take, bytes.
+    /// Sets the capacity of the disk in bytes.
     pub(crate) fn capacity(&self, bytes: u64) {
         self.state().capacity = Some(bytes);
     }
 
-    /// The same for one user of the disk: its room, as it tells of it, is another.
+    /// Sets a disk quota in bytes. The quota is not reflected in the reported free space.
     pub(crate) fn quota(&self, bytes: u64) {
         self.state().quota = Some(bytes);
     }
 
-    /// What all files together take, bytes. Holes take none.
+    /// Returns the space used by all files in bytes, excluding holes.
     pub(crate) fn used_bytes(&self) -> u64 {
         self.state().used_bytes()
     }
 
-    /// Turns one bit over, on the platter and in the cache.
+    /// Flips one bit in both the durable and the cached image of a file.
     pub(crate) fn flip_bit(&self, name: &str, offset: u64, bit: u8) {
         let mut state = self.state();
         let id = state.names[name];
-        let file = state.files.get_mut(&id).expect("a name is of a file");
+        let file = state.files.get_mut(&id).expect("every name refers to a file");
         for image in [&mut file.durable, &mut file.cached] {
             let mut byte = [0];
             if offset < image.len {
@@ -308,7 +314,7 @@ impl SimDisk {
         }
     }
 
-    /// What a file holds now.
+    /// Returns the current contents of a file.
     pub(crate) fn bytes_of(&self, name: &str) -> Vec<u8> {
         let state = self.state();
         let file = &state.files[&state.names[name]];
@@ -357,10 +363,10 @@ impl State {
     }
 
     fn alive(&self) -> io::Result<()> {
-        if self.dead { Err(io::Error::other("the power failed")) } else { Ok(()) }
+        if self.dead { Err(io::Error::other("simulated power failure")) } else { Ok(()) }
     }
 
-    /// Counts an operation that changes something. Whether the power fails in the middle of it.
+    /// Counts a mutating operation, and returns whether the power fails during it.
     fn begin(&mut self) -> io::Result<bool> {
         self.alive()?;
         self.operations += 1;
@@ -368,13 +374,14 @@ impl State {
         Ok(self.dead)
     }
 
-    /// As [`State::begin`], for what happens whole or not at all.
+    /// Counts an atomic operation like [`State::begin`], and fails if the power fails during it.
     fn begin_whole(&mut self) -> io::Result<()> {
         self.begin()?;
         self.alive()
     }
 
-    /// Whether an operation on a file, or with `None` on the names, meets a fault.
+    /// Returns an error if an injected fault matches an operation on a file, or on the directory if
+    /// `id` is `None`.
     fn fault(&mut self, operation: Operation, id: Option<usize>) -> io::Result<()> {
         let (names, faults) = (&self.names, &mut self.faults);
         for fault in faults.iter_mut().filter(|fault| fault.operation == operation) {
@@ -385,7 +392,7 @@ impl State {
             }
             if fault.skip == 0 {
                 self.hurt = true;
-                assert!(fault.errno != PANIC, "a panic that a test asked for");
+                assert!(fault.errno != PANIC, "injected panic");
                 return Err(io::Error::from_raw_os_error(fault.errno));
             }
             fault.skip -= 1;
@@ -394,11 +401,11 @@ impl State {
     }
 
     fn file(&mut self, id: usize) -> &mut File {
-        self.files.get_mut(&id).expect("a file stays while its disk does")
+        self.files.get_mut(&id).expect("a file exists as long as its disk")
     }
 
     fn random(&mut self) -> &mut Rng {
-        self.rng.as_mut().expect("a living disk has its source")
+        self.rng.as_mut().expect("a live disk has an RNG")
     }
 
     fn used_bytes(&self) -> u64 {
@@ -406,7 +413,7 @@ impl State {
         self.names.values().map(|id| (pages(id) * PAGE) as u64).sum()
     }
 
-    /// How much of a write of `length` bytes there is room for.
+    /// Returns how many bytes of a write of `length` bytes fit on the disk.
     fn room(&self, id: usize, offset: u64, length: usize) -> usize {
         let capacities = [self.capacity, self.quota];
         let Some(capacity) = capacities.into_iter().flatten().min() else { return length };
@@ -423,7 +430,7 @@ impl State {
         length
     }
 
-    /// What the cache does when nobody asked.
+    /// Occasionally writes back some dirty sectors, as a real page cache does.
     fn write_back_some(&mut self, id: usize) {
         if !self.random().one_in(WRITE_BACK_ONE_IN) {
             return;
@@ -446,7 +453,7 @@ impl NameChange {
                 names.insert(name, id);
             }
             Self::Renamed(from, to) => {
-                let id = names.remove(&from).expect("changes are kept in order");
+                let id = names.remove(&from).expect("directory changes are applied in order");
                 names.insert(to, id);
             }
             Self::Removed(name) => {
@@ -460,7 +467,7 @@ impl File {
     fn write(&mut self, offset: u64, data: &[u8]) {
         let (old, new) = (self.cached.len, offset + data.len() as u64);
         if new > old {
-            // A write grows a file as it goes on.
+            // A write extends the file gradually, so a crash can leave an intermediate length.
             let between = (old + (new - old) / 2).next_multiple_of(SECTOR as u64).min(new);
             self.lengths.extend([between, new]);
         }
@@ -469,7 +476,7 @@ impl File {
     }
 
     fn set_len(&mut self, len: u64) {
-        // What is cut away may still be on the platter after a crash.
+        // Truncated data may still be on the disk after a crash.
         self.mark_dirty(len, self.cached.len);
         self.lengths.push(len);
         self.cached.set_len(len);
@@ -496,7 +503,7 @@ impl File {
         self.durable.set_len(self.cached.len);
     }
 
-    /// What is clean is read from the platter again.
+    /// Reloads all clean sectors from the durable image.
     fn forget_cached(&mut self) {
         for page in 0..self.cached.pages.len() {
             let dirty = self.dirty.get(&page).copied().unwrap_or(0);
@@ -504,7 +511,7 @@ impl File {
         }
     }
 
-    /// Writes the dirty ones of these sectors back, without a promise.
+    /// Copies the dirty sectors in `mask` to the durable image, without syncing the file.
     fn write_back(&mut self, page: usize, mask: u8) {
         let Some(dirty) = self.dirty.get_mut(&page) else { return };
         let mask = mask & *dirty;
@@ -557,7 +564,7 @@ impl Image {
             let (now, rest) = data.split_at(data.len().min(PAGE - at));
             let page = self.page(page);
             if at == 0 && now == zeros().as_slice() {
-                *page = Some(Arc::clone(zeros())); // whole files are filled so
+                *page = Some(Arc::clone(zeros())); // share the page, because whole files are zero-filled
             } else {
                 let bytes = Arc::make_mut(page.get_or_insert_with(|| Arc::clone(zeros())));
                 bytes[at..at + now.len()].copy_from_slice(now);
@@ -568,7 +575,7 @@ impl Image {
     }
 
     fn set_len(&mut self, len: u64) {
-        // Sectors may have been written back from beyond the end.
+        // Write-back may have stored sectors beyond the end of the image.
         self.pages.truncate((len as usize).div_ceil(PAGE));
         let at = len as usize % PAGE;
         if at != 0
@@ -587,7 +594,7 @@ impl Image {
     }
 }
 
-/// Puts what `from` has in these sectors of a page into `to`. Lengths stay.
+/// Copies the sectors in `mask` of one page from `from` to `to`. The image lengths do not change.
 fn copy_sectors(from: &Image, to: &mut Image, page: usize, mask: u8) {
     let source = from.pages.get(page).and_then(Option::as_ref);
     match mask {
@@ -679,7 +686,7 @@ impl Disk for SimDisk {
         };
         let room = state.capacity.map_or(Room::default(), known);
         drop(state);
-        self.pause(Operation::Look); // last: whoever is held has seen this, and goes on at once
+        self.pause(Operation::Look); // pause after reading, so the result can become stale
         room
     }
 
@@ -720,7 +727,7 @@ impl DiskFile for SimFile {
         let room = state.room(self.id, offset, data.len());
         let mut written = room;
         if torn || failed.is_err() {
-            // Whole sectors, from the first on.
+            // A torn write keeps a prefix of whole sectors.
             let sectors = state.random().below((data.len() / SECTOR) as u64 + 1) as usize;
             let to_sector = SECTOR - offset as usize % SECTOR;
             let prefix = if sectors == 0 { 0 } else { to_sector + (sectors - 1) * SECTOR };
@@ -753,7 +760,7 @@ impl DiskFile for SimFile {
         let lies = state.lies;
         let file = state.file(self.id);
         if failed.is_err() {
-            file.dirty.clear(); // marked clean, never written: so does Linux
+            file.dirty.clear(); // like Linux, mark the sectors clean without writing them
         } else if !lies {
             file.sync();
         }

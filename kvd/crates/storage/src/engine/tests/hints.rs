@@ -1,4 +1,4 @@
-//! Hints: kept, counted, delivered and refused.
+//! Tests of storing, counting, dropping and rejecting hints.
 
 use super::{key, let_go, open, put};
 use crate::engine::Store;
@@ -26,7 +26,7 @@ fn hints_are_joined_counted_paged_and_dropped_only_as_they_were_delivered() {
     };
     (0..20).for_each(|i| keep(one, i).unwrap());
     (20..30).for_each(|i| keep(two, i).unwrap());
-    keep(one, 0).unwrap(); // the same again
+    keep(one, 0).unwrap(); // a duplicate hint
     let totals = store.hint_totals();
     assert_eq!((totals[&one].keys, totals[&two].keys, totals[&one].since_ms), (20, 10, 7));
 
@@ -42,7 +42,7 @@ fn hints_are_joined_counted_paged_and_dropped_only_as_they_were_delivered() {
     assert_eq!((all(&store, one).len(), all(&store, two).len()), (20, 10));
     store.checkpoint().blocking_recv().unwrap().unwrap();
 
-    // It grew since it was read for delivery: it stays.
+    // The hint changed after it was read for delivery, so it must not be dropped.
     let (k0, delivered) = copy(0);
     let stored = record::stored_key(&k0);
     put(&store, "k0", "newer", 99);
@@ -58,7 +58,7 @@ fn hints_are_joined_counted_paged_and_dropped_only_as_they_were_delivered() {
         drop_as(&key, &object);
     }
     assert_eq!(all(&store, one), std::slice::from_ref(&k0));
-    let_go(directory, store); // as after a kill -9
+    let_go(directory, store); // simulates kill -9
     let (_directory, store) = open(dir.path());
     assert_eq!(store.hint_totals()[&one].keys, 1);
     let kept = store.hint(one, &k0).unwrap().unwrap();
@@ -92,14 +92,14 @@ fn what_is_kept_is_counted_by_arc_and_after_a_restart_counted_anew() {
     };
     let before = sums(&store);
     assert_eq!(before.len(), 2);
-    assert!(before[&Uid(1)].len() > 300, "keys lie all over the ring");
+    assert!(before[&Uid(1)].len() > 300, "the keys should be spread across the ring");
 
-    let_go(directory, store); // as after a kill -9
+    let_go(directory, store); // simulates kill -9
     let (_directory, store) = open(dir.path());
-    assert!(sums(&store).is_empty(), "not counted yet, which is not nothing");
+    assert!(sums(&store).is_empty(), "no arcs are reported before the startup scan completes");
     let count = || store.count_hints().blocking_recv().unwrap().unwrap();
-    assert!(count(), "one page of several");
-    // While that goes on hints come and go, before and after where it is.
+    assert!(count(), "the scan should need more than one page");
+    // Add and drop hints on both sides of the scan position.
     (800..840).for_each(|i| keep(&store, Uid(1), i, 9));
     (1..40).for_each(|i| {
         let dropped = store.drop_hint(Uid(1), key(&format!("k{i}")), None);
@@ -128,10 +128,10 @@ fn past_its_bound_a_hint_is_refused_and_that_is_remembered() {
     let totals = store.hint_totals()[&Uid(1)];
     assert_eq!((totals.keys, totals.overflowed), (1, true));
     store.drop_hint(Uid(1), key("a"), None).blocking_recv().unwrap().unwrap();
-    assert!(store.hint_totals()[&Uid(1)].overflowed, "what was refused is still missing");
+    assert!(store.hint_totals()[&Uid(1)].overflowed, "the target still lacks the rejected write");
     store.forget_overflow(Uid(1)).blocking_recv().unwrap().unwrap();
     assert!(store.hint_totals().is_empty());
-    // So it is if they are given up.
+    // Discarding hints also sets the overflow flag.
     let before = clock::now();
     store.note_overflow(Uid(1)).blocking_recv().unwrap().unwrap();
     let totals = store.hint_totals()[&Uid(1)];

@@ -1,4 +1,4 @@
-//! The Merkle tree and the tombstone index after checkpoints.
+//! Tests of the Merkle tree and the tombstone index after checkpoints.
 
 use super::{key, let_go, open, put};
 use crate::engine::Store;
@@ -87,7 +87,7 @@ fn a_tombstone_is_listed_and_reaped_only_as_it_was_seen() {
     assert!(store.read(&key("a")).unwrap().is_none());
     assert_eq!(store.facts().keys, 2);
     assert_eq!(listed(), []);
-    assert!(store.read(&key("a")).unwrap().is_none(), "gone from the database too");
+    assert!(store.read(&key("a")).unwrap().is_none(), "the key must also be removed from the database");
     assert_eq!(store.read(&key("b")).unwrap().unwrap().live(0).len(), 1);
     assert_eq!(store.read(&key("c")).unwrap().unwrap().live(0).len(), 1);
     let whole = Span { first: 0, leaves: LEAVES };
@@ -123,7 +123,7 @@ fn the_tree_of_a_store_is_that_of_its_records() {
         merkle::sums(&whole, leaves)
     };
     assert_eq!(store.sums(keyspace, &whole).unwrap(), reckoned(&store));
-    // Replaying the log over what is there changes nothing.
+    // Replaying the log over already applied records must not change the tree.
     put(&store, "k0", "more", 1000);
     let_go(directory, store);
     let (_directory, store) = open(dir.path());

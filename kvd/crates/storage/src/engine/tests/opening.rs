@@ -1,4 +1,4 @@
-//! Opening: whose files they are, and what a start leaves.
+//! Tests of the identity checks and recovery that run when a store is opened.
 
 use super::{SHARD, copy_store, let_go, open, put, try_open};
 use crate::engine::OpenError;
@@ -27,7 +27,7 @@ fn files_of_two_parts_of_the_ring_are_not_swapped() {
     let_go(directory, store);
     std::fs::copy(dir.path().join("store/shard-1.redb"), dir.path().join(SHARD)).unwrap();
     let error = try_open(dir.path()).1.err().unwrap();
-    assert!(error.to_string().contains("another part of the ring"), "{error}");
+    assert!(error.to_string().contains("different token range"), "{error}");
 }
 
 #[test]
@@ -57,7 +57,7 @@ fn an_older_database_put_back_begins_another_life() {
     copy_store(&dir.path().join(STORE_DIR), &backup.path().join("old"));
     assert_eq!(clean_start(), first);
     copy_store(&backup.path().join("old"), &dir.path().join(STORE_DIR));
-    assert_ne!(clean_start(), first, "the copy lacks what the last run wrote under it");
+    assert_ne!(clean_start(), first, "the restored copy lacks writes made with this actor");
 }
 
 #[test]
@@ -80,9 +80,9 @@ fn another_life_coordinates_under_another_actor() {
     directory.stopped_cleanly(mark).unwrap();
     let_go(directory, store);
     let (directory, store) = open(dir.path());
-    assert_eq!(put(&store, "k", "v", 2).actor, first, "a clean stop voids nothing");
+    assert_eq!(put(&store, "k", "v", 2).actor, first, "a clean shutdown must preserve the actor");
     store.close();
-    let_go(directory, store); // not stopped cleanly
+    let_go(directory, store); // an unclean shutdown
     let (_directory, store) = open(dir.path());
     assert_ne!(put(&store, "k", "v", 3).actor, first);
 }
@@ -94,13 +94,13 @@ fn starting_again_and_again_does_not_pile_up_log() {
         let (directory, store) = open(dir.path());
         if start % 2 == 0 {
             put(&store, "k", "v", start + 1);
-        } // else idle
+        } // otherwise the store stays idle
         let until = clock::now() + Duration::from_secs(60);
         while read(&store.inner.memtables).frozen.is_some() {
-            assert!(clock::now() < until, "what was read back is never brought in");
+            assert!(clock::now() < until, "the replayed memtable was not flushed in time");
             std::thread::yield_now();
         }
-        let_go(directory, store); // not closed
+        let_go(directory, store); // without closing the store
     }
     let names = std::fs::read_dir(dir.path().join(STORE_DIR)).unwrap();
     let files = names.filter(|entry| {

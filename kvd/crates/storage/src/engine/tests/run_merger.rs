@@ -3,10 +3,10 @@
 use super::*;
 use std::collections::VecDeque;
 
-/// Enough that what a few memtables bring stays in runs.
+/// The table size, large enough that several memtables are flushed as runs before a merge.
 const KEYS: u64 = 10_000;
 
-/// Some hundred records.
+/// A write buffer that holds a few hundred records.
 const WRITE_BUFFER_BYTES: usize = 64 << 10;
 
 #[test]
@@ -43,7 +43,8 @@ fn merges_keep_up_with_writes_that_never_pause() {
         let now = brought_in() - before;
         if now > memtables {
             memtables = now;
-            // Then no memtable would come in before a whole table is merged, and all writes would wait.
+            // A shard that falls behind blocks flushes, and therefore all writes, until its whole
+            // table is merged.
             assert!(!store.inner.shards.is_behind(), "after {memtables} memtables");
         }
         if memtables >= 100 {

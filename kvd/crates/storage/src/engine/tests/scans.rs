@@ -1,4 +1,5 @@
-//! Scans: every record of a keyspace, whatever lies between them.
+//! Tests that scans return every record of a keyspace, even when other keyspaces are interleaved
+//! with it.
 
 use super::{key, open, put};
 use bytes::Bytes;
@@ -123,7 +124,7 @@ fn a_scan_gets_past_a_value_larger_than_a_page() {
     for i in 0..6 {
         put(&store, &format!("k{i}"), if i % 2 == 0 { &large } else { "small" }, i + 1);
     }
-    // The same keys in a keyspace that comes after, as large.
+    // Store the same keys and values in a keyspace that sorts later.
     for i in 0..6 {
         let copy = store.read(&key(&format!("k{i}"))).unwrap().unwrap();
         let other = Key::new(KeyspaceId(u64::MAX), Bytes::from(format!("k{i}"))).unwrap();
@@ -135,7 +136,7 @@ fn a_scan_gets_past_a_value_larger_than_a_page() {
         while let Page { entries, through: Some(place) } =
             store.scan(id, &from, Token(u128::MAX), b"", 100).unwrap()
         {
-            assert!(place > from, "a page that does not get on");
+            assert!(place > from, "the scan made no progress");
             seen += entries.len();
             from = place;
         }

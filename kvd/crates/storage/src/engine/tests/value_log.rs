@@ -1,4 +1,4 @@
-//! Large records, which stay in the log, and value-log garbage collection.
+//! Tests of large records, which stay in the log, and of value-log garbage collection.
 
 use super::{OPTIONS, key, let_go, open, put};
 use crate::engine::Store;
@@ -26,7 +26,7 @@ fn segments(dir: &Path) -> Vec<std::path::PathBuf> {
     files.filter(|path| path.file_name().unwrap().to_string_lossy().starts_with("log-")).collect()
 }
 
-/// Puts a value over whatever there is, as who has read it.
+/// Reads a key and overwrites it with the context of that read.
 fn overwrite(store: &Store, name: &str, value: &str, request: u128) {
     let seen = store.read(&key(name)).unwrap_or_default();
     let context = Some(seen.map_or_else(Clock::new, |copy| copy.clock().clone()));
@@ -46,7 +46,7 @@ fn checkpoint(store: &Store) {
     store.checkpoint().blocking_recv().unwrap().unwrap();
 }
 
-/// Flips a bit of a value where it lies in the log.
+/// Flips one bit of a value in the log.
 fn damage(dir: &Path, value: &str) {
     let mut flipped = 0;
     for path in segments(dir) {
@@ -58,7 +58,7 @@ fn damage(dir: &Path, value: &str) {
             flipped += 1;
         }
     }
-    assert_eq!(flipped, 1, "it lies in the log, once");
+    assert_eq!(flipped, 1, "the value should appear in the log exactly once");
 }
 
 #[test]
@@ -68,7 +68,8 @@ fn room_of_what_was_overwritten_and_deleted_is_given_back() {
     let value = |round: u128| format!("{round:04}").repeat(5_000);
     let mut request = 0;
     for round in 0..30 {
-        // One stays in each part of the log, and keeps it unless it is moved.
+        // Leave one live record in each segment, so that no segment can be recycled without
+        // relocation.
         request += 1;
         put(&store, &format!("stays{round}"), &value(round), request);
         for name in 0..40 {
@@ -94,7 +95,7 @@ fn room_of_what_was_overwritten_and_deleted_is_given_back() {
     while !is_small() {
         checkpoint(&store);
         let kept = segments(dir.path());
-        assert!(clock::now() < until, "25 MB were written, 1 lives, and {kept:?} are kept");
+        assert!(clock::now() < until, "only 1 MB of the 25 MB written is live, but these segments remain: {kept:?}");
         std::thread::yield_now();
     }
     let has_all = |store: &Store| {
@@ -108,7 +109,7 @@ fn room_of_what_was_overwritten_and_deleted_is_given_back() {
         (20..40).for_each(|name| assert_eq!(live(format!("k{name}")), None));
     };
     has_all(&store);
-    let_go(directory, store); // as after a kill -9
+    let_go(directory, store); // simulates kill -9
     let (_directory, store) = open(dir.path());
     has_all(&store);
 }
@@ -196,7 +197,7 @@ fn one_damaged_record_keeps_none_of_its_neighbours_where_they_are() {
     let dir = tempfile::tempdir().unwrap();
     let (_directory, store) = open(dir.path());
     let value = |i: u128| format!("<{i}>").repeat(5_000);
-    // But for the first they are one group, which has one checksum in the log.
+    // All writes except the first share one commit group, and therefore one checksum in the log.
     let written: Vec<_> = (0..20)
         .map(|i| {
             let value = Some(Value::Plain(value(i).into()));
@@ -210,7 +211,7 @@ fn one_damaged_record_keeps_none_of_its_neighbours_where_they_are() {
     checkpoint(&store);
     damage(dir.path(), &value(9));
     let [segment] = store.inner.shards.lying().unwrap().into_keys().collect::<Vec<_>>()[..] else {
-        panic!("they fit into one");
+        panic!("the records should fit in one segment");
     };
     let moved = whole_lying_in(&store.inner, segment).unwrap();
     assert_eq!(moved.len(), 19);
@@ -224,7 +225,7 @@ fn what_lay_in_a_part_of_the_log_that_is_gone_is_damaged_and_the_rest_is_there()
     let value = "precious".repeat(100);
     for name in ["gone", "there"] {
         put(&store, name, &value, name.len() as u128);
-        checkpoint(&store); // which begins a new part
+        checkpoint(&store); // starts a new segment
     }
     put(&store, "recent", &value, 9);
     let_go(directory, store);
@@ -235,7 +236,8 @@ fn what_lay_in_a_part_of_the_log_that_is_gone_is_damaged_and_the_rest_is_there()
     for name in ["there", "recent"] {
         assert_eq!(store.read(&key(name)).unwrap().unwrap().live(0).len(), 1, "{name}");
     }
-    // It is asked for once, and heals like any other.
+    // The missing segment is reported only once, and the record is then handled like any other
+    // corrupt record.
     let_go(directory, store);
     let (_directory, store) = open(dir.path());
     put(&store, "gone", &value, 10);
@@ -257,7 +259,7 @@ fn a_write_that_supersedes_a_value_does_not_read_it() {
         assert_eq!(store.read(&key(&name)), Err(StoreError::BadRecord));
         write_over(&store, &name, (Some(Clock::of_dots([dot])), &new), request + 1);
         let copy = store.read(&key(&name)).unwrap().unwrap();
-        assert!(!copy.is_partial(), "nothing is missing");
+        assert!(!copy.is_partial(), "the overwritten copy should be complete");
         assert_eq!(copy.live(0)[0].1.value, Some(Value::Plain(new.clone().into())));
     }
 }
@@ -300,9 +302,9 @@ fn damage_that_cannot_be_healed_is_shown_to_whoever_compares() {
     };
     let healthy = sums();
     store.show_damage(key("k")).blocking_recv().unwrap().unwrap();
-    assert_eq!(sums(), healthy, "there is none");
+    assert_eq!(sums(), healthy, "an intact record must keep its digest");
     damage(dir.path(), &value);
-    assert_eq!(sums(), healthy, "the values are not looked at");
+    assert_eq!(sums(), healthy, "digests do not cover values");
     store.show_damage(key("k")).blocking_recv().unwrap().unwrap();
     let damaged = sums();
     assert!(damaged != healthy && damaged != [0]);

@@ -1,4 +1,4 @@
-//! The writes of a run: made by chance, sent, and told to the model.
+//! Generates the random writes of a run, submits them and records them in the model.
 
 use super::{ABSENT, Run};
 use crate::answers::{FACTS, refuses_everything, wait};
@@ -15,13 +15,13 @@ use std::collections::BTreeSet;
 
 const VALUE_BYTES_MAX: u64 = 20 * 1024;
 
-/// A write on its way.
+/// A write that has been submitted to the store and is in flight.
 pub(super) enum Sent {
     Coordinate(Key, Intent, Actor, Answer<Prepared>, Answer<()>),
     Merge(Key, Object, Answer<()>),
     /// A touch that this node coordinates, with its time and the new expiry.
     Touch(Key, (u64, u64), Answer<()>),
-    /// The outline of this object.
+    /// A merge of this object's outline.
     Outline(Key, Object, Answer<bool>, Answer<()>),
     Reap(Key, Digest, Answer<()>),
     Hint(Key, Object, Answer<()>),
@@ -31,7 +31,7 @@ pub(super) enum Sent {
 }
 
 impl Run {
-    /// The peer takes in what this node has of a key.
+    /// Merges this node's copy of a random key into the simulated peer.
     pub(super) fn hear_peer(&mut self) {
         let key = self.rng.pick(&self.keys).clone();
         if let Some(copy) = self.copies.get(&key).and_then(|copies| copies.certain.as_ref()) {
@@ -98,7 +98,8 @@ impl Run {
             return None;
         }
         let (key, copy) = *self.rng.pick(&large);
-        // The value must not expire, by the simulated clock or by the real one that reaping uses.
+        // The value must not expire, by the simulated clock or by the real one that tombstone
+        // collection uses.
         let times = (self.now_ms, u64::MAX / 2 + self.rng.below(1 << 20));
         let (key, object) = (key.clone(), touched(copy, times)?);
         let way = self.rng.below(3);
@@ -121,7 +122,8 @@ impl Run {
         })
     }
 
-    /// Wall clocks stand still, run, jump, and are set back.
+    /// Changes the simulated wall clock, which may stand still, advance, jump forward or be set
+    /// back.
     fn step_wall_clock(&mut self) {
         match self.rng.below(20) {
             0 => self.now_ms = self.now_ms.saturating_sub(self.rng.below(100_000)),
@@ -162,7 +164,7 @@ impl Run {
         Record { value, request: RequestId(self.requests), checksum, rank: None, ends_ms: None }
     }
 
-    /// What the peer has of a key, most often after a write of its own.
+    /// Returns the peer's copy of a key, usually after applying a new write on the peer.
     fn peer_object(&mut self, key: &Key) -> Object {
         let local = self.peer.copies.get(key).cloned();
         if let Some(known) = local.clone().filter(|_| self.rng.one_in(4)) {
@@ -180,8 +182,8 @@ impl Run {
         object.with_mine(None)
     }
 
-    /// Waits for writes on their way, in order, and tells the model. False once the store has
-    /// stopped.
+    /// Waits for in-flight writes in order and records them in the model. Returns false once the
+    /// store has stopped.
     pub(super) fn settle(&mut self, sent: Vec<Sent>) -> Result<bool, Failure> {
         let mut failed = false;
         let mut written = BTreeSet::new();
@@ -189,7 +191,7 @@ impl Run {
             let outcome = match sent {
                 Sent::Checkpoint(answer) => {
                     failed |= wait(answer)?.is_err();
-                    continue; // it may well come after writes that were sent later
+                    continue; // a checkpoint may complete after writes that were submitted later
                 }
                 Sent::Fact(name, value, answer) => {
                     let outcome = wait(answer)?;
@@ -252,7 +254,7 @@ impl Run {
                     let (prepared, outcome) = (wait(prepared)?, wait(synced)?);
                     let prepared = prepared.ok();
                     if outcome.is_ok() && prepared.is_none() {
-                        return wrong("a write is synced that was not prepared");
+                        return wrong("a write was synced without being prepared");
                     }
                     self.coordinated(key, intent, actor, prepared, outcome.is_ok())?;
                     outcome
@@ -261,14 +263,14 @@ impl Run {
             match outcome {
                 Ok(()) => {}
                 Err(StoreError::Stopped(_)) => failed = true,
-                Err(other) => return wrong(format!("a write was answered with: {other}")),
+                Err(other) => return wrong(format!("unexpected write error: {other}")),
             }
         }
         if !failed {
             return self.reads_agree(&written).map(|()| true);
         }
         if !self.disk.is_hurt() {
-            return wrong(format!("stopped on a good disk: {:?}", self.store().stopped().borrow()));
+            return wrong(format!("the store stopped without a disk fault: {:?}", self.store().stopped().borrow()));
         }
         refuses_everything(self.store(), &self.keys[0])?;
         Ok(false)
@@ -286,15 +288,15 @@ impl Run {
         if let Some(dot) = dot {
             self.minted_since_stop = true;
             if !self.dots.insert(dot) {
-                return wrong(format!("{dot:?} was minted twice"));
+                return wrong(format!("{dot:?} was issued twice"));
             }
             let actor = *self.actors.entry(key.clone()).or_insert(fresh_actor);
             if dot.actor != actor {
-                return wrong(format!("{dot:?} is not of this life's actor {actor:?}"));
+                return wrong(format!("{dot:?} does not use this incarnation's actor {actor:?}"));
             }
             if dot.counter <= self.counter_acked {
                 let least = self.counter_acked;
-                return wrong(format!("{dot:?} is not above {least:?}, which was acknowledged"));
+                return wrong(format!("{dot:?} is not above the acknowledged counter {least:?}"));
             }
         }
         if let (Some(dot), true) = (dot, acked) {
@@ -312,7 +314,8 @@ impl Run {
         self.wrote(key, write, dot, acked)
     }
 
-    /// The copy that the writer sees, which includes the unacknowledged writes of its commit group.
+    /// Returns the copy that the writer sees, which includes the unacknowledged writes of its
+    /// commit group.
     fn copy_in_writer(&self, key: &Key) -> Result<Option<Object>, Failure> {
         let Some(copies) = self.copies.get(key) else { return Ok(None) };
         let mut writes = copies.doubtful.iter();
@@ -335,9 +338,9 @@ impl Run {
         for key in keys {
             let found = match self.store().read(key) {
                 Ok(found) => found.map(|object| object.with_mine(None)),
-                // Another thread of the store may have met the end of the disk.
+                // Another storage thread may have hit the injected fault.
                 Err(StoreError::Stopped(_)) if self.disk.is_hurt() => return Ok(()),
-                Err(error) => return wrong(format!("{key:?} cannot be read: {error}")),
+                Err(error) => return wrong(format!("failed to read {key:?}: {error}")),
             };
             let expected = &self.copies[key].certain;
             if found != *expected {

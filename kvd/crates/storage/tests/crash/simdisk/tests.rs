@@ -1,4 +1,4 @@
-//! The simulated disk itself.
+//! Tests of the simulated disk.
 
 use crate::simdisk::{EIO, ENOSPC, Rng, SimDisk};
 use kvd_storage::disk::Disk;
@@ -14,13 +14,14 @@ fn sync(disk: &SimDisk, name: &str) {
     disk.sync_names().unwrap();
 }
 
-/// What is left in `name` after each of many power losses; `None`: the file is gone.
+/// Returns the distinct contents of the file `name` after many simulated power losses. `None` means
+/// that the file was lost.
 fn left_after_power_loss(name: &str, prepare: impl Fn(&SimDisk)) -> BTreeSet<Option<Vec<u8>>> {
     let lose = |seed| {
         let disk = SimDisk::new(seed);
         prepare(&disk);
         let left = disk.power_loss(&mut Rng::new(seed));
-        assert!(disk.list().is_err(), "the old handle is dead");
+        assert!(disk.list().is_err(), "the old handle must fail after a power loss");
         let there = left.list().unwrap().contains(&name.to_owned());
         there.then(|| left.bytes_of(name))
     };
@@ -37,7 +38,7 @@ fn what_is_synced_survives_and_what_is_not_may_be_lost_sector_by_sector() {
     });
     let sectors = |first: u8, second: u8| Some([[first; 512], [second; 512]].concat());
     let all = [sectors(1, 1), sectors(1, 2), sectors(2, 1), sectors(2, 2)];
-    assert_eq!(left, BTreeSet::from(all), "no sector is mixed, each may be either");
+    assert_eq!(left, BTreeSet::from(all), "each sector must be entirely old or entirely new");
     let left = left_after_power_loss("f", |disk| {
         write(disk, "f", &new);
         sync(disk, "f");
@@ -89,7 +90,7 @@ fn a_lying_or_failing_sync_loses_and_a_killed_process_does_not() {
         write(disk, "f", &[1; 512]);
         sync(disk, "f");
     }));
-    // A sync that failed once and then succeeds has not brought back what the first one dropped.
+    // A later successful sync does not recover the data that a failed sync dropped.
     assert!(lost(|disk| {
         write(disk, "f", &[1; 512]);
         disk.fail_syncs("f", 0, EIO);
@@ -123,7 +124,7 @@ fn a_full_disk_takes_what_fits() {
     write(&disk, "f", &[1; 8192]);
     disk.capacity(12 * 1024);
     let file = disk.open("f").unwrap();
-    file.write_at(0, &[2; 8192]).unwrap(); // its room is its own
+    file.write_at(0, &[2; 8192]).unwrap(); // overwriting needs no additional space
     let error = file.write_at(8192, &[3; 8192]).unwrap_err();
     assert_eq!(error.raw_os_error(), Some(ENOSPC));
     assert_eq!(disk.used_bytes(), 12 * 1024);
