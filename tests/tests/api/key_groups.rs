@@ -172,7 +172,7 @@ fn small_pages_find_the_live_keys_among_many_expired_ones() {
     for key in &live {
         ok(cluster.kvctl(&["put", "-k", "events", key, "v", "--ttl", "0"]));
     }
-    eventually("the others to expire", || (ls(&cluster, 0, &["ann/"]) == live).then_some(()));
+    eventually("the other keys to expire", || (ls(&cluster, 0, &["ann/"]) == live).then_some(()));
 
     // A prefix without the separator walks the ring instead of one group.
     for (query, is_reverse) in

@@ -91,7 +91,7 @@ fn an_add_stays_that_a_remove_on_the_other_side_did_not_see() {
     cluster.nodes[0].start();
     for via in 0..3 {
         cluster.wait_until_up(via, &["n1", "n2", "n3"]);
-        eventually("both sides to be one", || {
+        eventually("both sides to converge", || {
             let members = by(&cluster, via, &["smembers", "s"]);
             (members == "again\nback\none\nother\n").then_some(())
         });
@@ -108,7 +108,7 @@ fn a_member_added_concurrently_is_present_once() {
     by(&cluster, 1, &["sadd", "s", "both"]);
     cluster.nodes[0].start();
     (0..2).for_each(|via| cluster.wait_until_up(via, &["n1", "n2"]));
-    eventually("both replicas to answer", || {
+    eventually("both replicas to respond", || {
         let got = run(cluster.kvctl_via(0, &["-k", "sets", "get", "s/both", "--r", "2"]));
         (got.status.code() != Some(5)).then(|| assert!(got.status.success(), "{got:?}"))
     });
@@ -131,7 +131,7 @@ fn sets_are_the_same_where_a_majority_agrees_and_where_members_expire() {
     let online = |args: &[&str]| text(&ok(cluster.kvctl(&[&["-k", "online"], args].concat())));
     online(&["sadd", "s", "bob", "--ttl", "1h"]);
     online(&["sadd", "s", "ann"]);
-    eventually("ann to be gone", || (online(&["smembers", "s"]) == "bob\n").then_some(()));
+    eventually("ann to expire", || (online(&["smembers", "s"]) == "bob\n").then_some(()));
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! TLS on real processes: what is refused, and that both sides say why; certificates that are
-//! replaced under load; who may do what.
+//! TLS on real clusters: rejected handshakes and their diagnostics on both sides, certificate
+//! rotation under load, and access control.
 
 use proto::client::Client;
 use proto::dial::Dial;
@@ -19,7 +19,7 @@ use tests::load::{Load, Options, Summary};
 use tests::pki::{Ca, Leaf, put};
 use tests::process::{Cluster, Kvctl, Node, binary, client_files, make_certs, ok, run, text};
 
-/// Runs it, and checks how it fails.
+/// Asserts that kvctl exits with `code` and that its standard error contains every expected string.
 fn fails(kvctl: Kvctl, code: i32, says: &[&str]) {
     let Output { status, stderr, stdout } = run(kvctl);
     let stderr = text(&stderr);
@@ -40,7 +40,7 @@ fn certs_of(cluster: &Cluster) -> PathBuf {
     cluster.dir().join("certs")
 }
 
-/// A pair of files for a client.
+/// Issues a client certificate and returns the client's TLS files.
 fn signed(ca: &Ca, trusts: &Path, dir: &Path, file: &str, leaf: &Leaf) -> ClientFiles {
     let (cert, key) = ca.sign(dir, file, leaf);
     ClientFiles { ca: Some(trusts.to_owned()), cert: Some(cert), key: Some(key) }
@@ -72,7 +72,7 @@ fn a_secured_cluster_serves_and_tells_of_its_certificates() {
         .output()
         .unwrap();
     assert!(text(&top.stdout).contains("3 nodes"), "{}{}", text(&top.stdout), text(&top.stderr));
-    // By a profile: its files are beside the config.
+    // Connect through a profile, whose paths are relative to the configuration file.
     let address = &cluster.nodes[0].address;
     let config = cluster.dir().join("config.toml");
     let tls =
@@ -96,7 +96,7 @@ fn who_is_refused_is_told_why_and_so_is_the_nodes_log() {
     let status =
         |files: &ClientFiles| Kvctl::new(dir, &node.address, &["status"]).secured_by(files);
 
-    // Plaintext to a port that speaks TLS.
+    // A plaintext client on a TLS port.
     fails(
         status(&ClientFiles::default()),
         10,
@@ -116,7 +116,7 @@ fn who_is_refused_is_told_why_and_so_is_the_nodes_log() {
     );
     wait_for_log(node, "refuses this side's certificate: signed by no CA it trusts");
 
-    // A client's certificate that a CA of nobody's signed.
+    // A client certificate signed by an untrusted CA.
     let forged = signed(&stranger, &ca, dir, "forged", &Leaf::client("admin"));
     fails(
         status(&forged),
@@ -125,9 +125,9 @@ fn who_is_refused_is_told_why_and_so_is_the_nodes_log() {
     );
     wait_for_log(node, "shows a certificate that no CA trusted here has signed");
 
-    // Without any it is a client like others: nothing is limited here.
+    // A client without a certificate is accepted, because access control is not configured.
     ok(status(&ClientFiles { ca: Some(ca), ..Default::default() }));
-    // Files that are not there, or not what they should be, are told of before anything is sent.
+    // Missing or invalid files are reported before anything is sent.
     let absent = ClientFiles { ca: Some("/nonexistent/ca.pem".into()), ..Default::default() };
     fails(status(&absent), 2, &["/nonexistent/ca.pem cannot be read"]);
 }
@@ -145,7 +145,7 @@ fn certificates_that_are_not_good_today_are_refused_in_words() {
     let early = |leaf: Leaf| Leaf { from: now + Duration::from_secs(3600), until: ahead, ..leaf };
     let elsewhere = Leaf { names: vec!["db1.example.net".into()], ..Leaf::client("db1") };
 
-    // What a server shows: no kvd starts with such certificates, so another server shows them.
+    // Invalid server certificates. kvd refuses to start with these, so a mock server presents them.
     for (file, leaf, says) in [
         ("expired", expired(Leaf::node("n1")), "has expired 60 min ago"),
         ("early", early(Leaf::node("n1")), "is not valid yet"),
@@ -158,7 +158,7 @@ fn certificates_that_are_not_good_today_are_refused_in_words() {
         fails(Kvctl::new(dir, &address, &["status"]).secured_by(&files), 10, &[&said]);
     }
 
-    // What a client shows.
+    // Invalid client certificates.
     let server = Leaf { purposes: vec![ServerAuth], ..Leaf::client("admin") };
     let mut node = Node::new(dir, "n1");
     make_certs(&dir.join("certs"), 1, &[]);
@@ -177,7 +177,7 @@ fn certificates_that_are_not_good_today_are_refused_in_words() {
     }
 }
 
-/// A server that shows this certificate to who connects.
+/// Starts a mock TLS server that presents this certificate, and returns its address.
 fn serve_tls(cert: &Path, key: &Path) -> String {
     let provider = proto::tls::provider();
     let config = ServerConfig::builder_with_provider(provider)
@@ -193,7 +193,7 @@ fn serve_tls(cert: &Path, key: &Path) -> String {
         for stream in listener.incoming().take(8) {
             let Ok(mut stream) = stream else { return };
             let Ok(mut tls) = rustls::ServerConnection::new(Arc::clone(&config)) else { return };
-            let _ = tls.complete_io(&mut stream); // the client goes
+            let _ = tls.complete_io(&mut stream); // the client aborts the handshake
         }
     });
     address
@@ -222,7 +222,7 @@ fn a_node_that_cannot_be_secured_does_not_start_and_says_why() {
     ca.sign(dir, "early", &Leaf { from: now + hour, until: now + 2 * hour, ..Leaf::node("n1") });
     ca.sign(dir, "client", &Leaf { names: vec!["app".into()], ..Leaf::client("app") });
     other.sign(dir, "foreign", &Leaf::node("n1"));
-    // Others take it when it serves them, and not when it comes to them; or the other way round.
+    // These certificates are valid for only one side of a peer connection.
     ca.sign(dir, "server", &Leaf { purposes: vec![ServerAuth], ..Leaf::node("n1") });
     ca.sign(dir, "caller", &Leaf { purposes: vec![ClientAuth], ..Leaf::node("n1") });
     ca.sign(dir, "signer", &Leaf { is_ca: true, ..Leaf::node("n1") });
@@ -267,14 +267,14 @@ fn a_node_that_cannot_be_secured_does_not_start_and_says_why() {
         let said = text(&refused.stderr);
         assert_eq!(refused.status.code(), Some(1), "{said}");
         assert!(said.contains(says) && said.contains(&format!("{file}.pem")), "{file}: {said}");
-        assert!(!dir.join("data").exists(), "nothing is made");
+        assert!(!dir.join("data").exists(), "the data directory must not be created");
     }
 }
 
 #[test]
 fn only_a_node_is_taken_for_a_node() {
     let cluster = Cluster::secured_with(1, |_| {});
-    // A client, however well known, cannot speak as one.
+    // A client certificate cannot be used for peer calls, even if it is trusted.
     let dial = cluster.dial();
     let address = cluster.nodes[0].address.clone();
     let refused = cluster.block_on(async {
@@ -285,7 +285,7 @@ fn only_a_node_is_taken_for_a_node() {
     assert_eq!(detail.code(), ErrorCode::Stranger);
     assert!(detail.why.contains("no node's certificate"), "{detail:?}");
 
-    // Who signs for clients cannot make nodes, whatever names it signs.
+    // The client CA cannot issue node certificates, whatever names they contain.
     let clients = Ca::new("CA of clients");
     let client_ca = cluster.dir().join("client-ca.pem");
     put(&client_ca, clients.pem());
@@ -305,7 +305,7 @@ fn only_a_node_is_taken_for_a_node() {
     });
     assert_eq!(proto::error::detail(&refused).unwrap().code(), ErrorCode::Stranger);
 
-    // A node of another CA, and one that speaks in the clear, cannot be made members.
+    // Neither a node with a different CA nor a plaintext node can be added.
     let dir = tempfile::tempdir().unwrap();
     let other = dir.path().join("certs");
     make_certs(&other, 1, &[]);
@@ -321,7 +321,7 @@ fn only_a_node_is_taken_for_a_node() {
     wait_for_log(&foreign, "refuses this side's certificate");
 }
 
-/// Nodes and clients trust these, from their next look at the file on.
+/// Writes the CA bundle. Nodes and clients use it from their next reload.
 fn trust(dir: &Path, cas: &[&Ca]) {
     let all: Vec<&str> = cas.iter().map(|ca| ca.pem()).collect();
     put(&dir.join("ca.pem"), &all.concat());
@@ -339,7 +339,7 @@ fn certificates_are_replaced_under_load_and_no_request_fails() {
     let files = client_files(&certs, "admin");
     let mut cluster = Cluster::blank_with(3, |node| {
         node.secure(&certs);
-        // Connections end of themselves meanwhile too.
+        // Connections also reach their maximum age during the test.
         node.env.push(("KVD_CONNECTION_AGE", "3s".into()));
     });
     cluster.files = files.clone();
@@ -347,18 +347,18 @@ fn certificates_are_replaced_under_load_and_no_request_fails() {
     for via in 0..3 {
         cluster.wait_until_up(via, &names[..3]);
     }
-    // Clients trust both from the beginning, as they have to before nodes show new certificates.
+    // Clients trust both CAs from the start, as they must before nodes present new certificates.
     let both = dir.path().join("both.pem");
     put(&both, &[old.pem(), new.pem()].concat());
     let both = ClientFiles { ca: Some(both), ..files };
-    // These show none of their own, which would have to be replaced in the middle.
+    // The load's clients present no certificate, because it would have to be rotated mid-run.
     let nameless = ClientFiles { ca: both.ca.clone(), ..Default::default() };
     let dial = Dial { tls: ClientTls::load(&nameless).unwrap(), from: None };
     let load =
         Load::start(&cluster.nodes, Options { dial, per_second: Some(300), ..Options::default() });
     let pass = |more: usize| {
         let enough = load.begun() + more;
-        eventually("the load to go on", || (load.begun() >= enough).then_some(()));
+        eventually("the load to make progress", || (load.begun() >= enough).then_some(()));
     };
     let reload = |step: &str| {
         let reloaded = ok(cluster.kvctl(&["certs", "reload"]).secured_by(&both));
@@ -367,21 +367,21 @@ fn certificates_are_replaced_under_load_and_no_request_fails() {
     };
     pass(300);
     trust(&certs, &[&old, &new]);
-    reload("both are trusted");
+    reload("trust both CAs");
     names.iter().for_each(|name| drop(new.sign(&certs, name, &Leaf::node(name))));
-    reload("the new are shown");
+    reload("present the new certificates");
     trust(&certs, &[&new]);
-    // By the signal, this time.
+    // This time, reload with SIGHUP.
     cluster.nodes.iter().for_each(|node| node.signal(Signal::HUP));
     cluster.nodes.iter().for_each(|node| {
-        eventually("it to be read again", || {
+        eventually("the certificates to be reloaded", || {
             (node.log().matches("read again: certificate of").count() == 3).then_some(())
         });
     });
     pass(600);
     let shown = ok(cluster.kvctl(&["certs", "list", "-o", "tsv"]).secured_by(&both));
     assert_eq!(text(&shown).matches("the new CA").count(), 3, "{}", text(&shown));
-    // What is not right is not taken, and what is in force stays.
+    // An invalid certificate is rejected, and the current one stays in use.
     new.sign(&certs, "n2", &Leaf { purposes: vec![ServerAuth], ..Leaf::node("n2") });
     let partly = run(cluster.kvctl(&["certs", "reload"]).secured_by(&both));
     assert_eq!(partly.status.code(), Some(12), "{}", text(&partly.stderr));
@@ -390,11 +390,11 @@ fn certificates_are_replaced_under_load_and_no_request_fails() {
     let summary = Summary::of(&load.stop());
     for kind in ["get", "put", "delete"] {
         let counts = summary.of_kind(kind);
-        assert!(counts.ok > 20, "too few to say anything\n{summary}");
+        assert!(counts.ok > 20, "too few successful operations\n{summary}");
         assert_eq!(counts.failed + counts.indeterminate, 0, "{kind}s failed\n{summary}");
     }
     let down = |node: &Node| node.log().contains(" down: ");
-    assert!(!cluster.nodes.iter().any(down), "a node was taken for dead meanwhile");
+    assert!(!cluster.nodes.iter().any(down), "a node was reported down during the rotation");
 }
 
 #[test]
@@ -408,14 +408,14 @@ fn connections_in_the_clear_are_made_anew_too_and_no_request_fails() {
     let broken = |node: &Node| node.log().matches("the link to").count();
     let before: Vec<usize> = cluster.nodes.iter().map(broken).collect();
     let load = Load::start(&cluster.nodes, Options { per_second: Some(200), ..Options::default() });
-    eventually("the load to go on", || (load.begun() > 1200).then_some(()));
+    eventually("the load to make progress", || (load.begun() > 1200).then_some(()));
     let summary = Summary::of(&load.stop());
     for kind in ["get", "put", "delete"] {
         let counts = summary.of_kind(kind);
         assert_eq!(counts.failed + counts.indeterminate, 0, "{kind}s failed\n{summary}");
     }
     for (node, before) in cluster.nodes.iter().zip(before) {
-        assert_eq!(broken(node), before, "a link broke: {}", node.log());
+        assert_eq!(broken(node), before, "a peer connection was lost: {}", node.log());
     }
 }
 
@@ -463,7 +463,7 @@ fn what_each_client_may_do_stands_in_a_file_and_what_admins_do_in_another() {
     let nameless = cluster.kvctl(&["get", "k"]).secured_by(&unknown);
     fails(nameless, 10, &["CERTIFICATE_WANTED", "--tls-cert"]);
 
-    // Rights are changed live; a file that cannot be meant changes nothing.
+    // Permissions can be reloaded at run time, and an invalid file changes nothing.
     fs::write(&access, ACCESS.replace("default = \"read\"", "default = \"write\"")).unwrap();
     ok(by("admin", &["certs", "reload"]));
     ok(by("orders", &["put", "k", "w"]));
@@ -490,7 +490,7 @@ fn what_each_client_may_do_stands_in_a_file_and_what_admins_do_in_another() {
     assert!(is_there("admin", "create keyspace", "done"), "{lines:#?}");
     assert!(is_there("orders", "create keyspace", "NOT_PERMITTED"), "{lines:#?}");
     assert!(is_there("orders", "drain", "NOT_PERMITTED") && is_there("admin", "scrub", "done"));
-    assert!(!lines.iter().any(|line| line["what"] == "get"), "requests are not in it");
+    assert!(!lines.iter().any(|line| line["what"] == "get"), "data requests must not be in the audit log");
 }
 
 #[test]
@@ -545,10 +545,10 @@ fn a_connection_does_not_outlive_the_trust_in_its_certificate() {
     get().unwrap();
     put(&client_ca, Ca::new("another").pem());
     ok(cluster.kvctl(&["certs", "reload"]));
-    eventually("the old connection to end", || get().is_err().then_some(()));
+    eventually("the old connection to be closed", || get().is_err().then_some(()));
     let why = get().unwrap_err();
     assert!(
         format!("{why:?}").contains("refuses this side's certificate"),
-        "it cannot come back: {why:?}"
+        "reconnecting must fail: {why:?}"
     );
 }

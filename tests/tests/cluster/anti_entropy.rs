@@ -5,14 +5,15 @@ use serde_json::Value;
 use tests::eventually;
 use tests::process::{Cluster, ok, run};
 
-/// Three nodes that compare every second, and a strict keyspace beside `default`.
+/// Starts three nodes that run anti-entropy every second, with a strict keyspace in addition to
+/// `default`.
 fn start() -> Cluster {
     let cluster = Cluster::start_with(3, |node| node.env = vec![("KVD_REPAIR_EVERY", "1s".into())]);
     ok(cluster.kvctl(&["keyspaces", "create", "strict", "--mode", "strict"]));
     cluster
 }
 
-/// What `kvctl repair status` says of each node and peer.
+/// Returns the `kvctl repair status` entry of each node and peer.
 fn pairs(cluster: &Cluster, via: usize) -> Vec<(String, Value)> {
     let status = run(cluster.kvctl_via(via, &["repair", "status", "-o", "json"]));
     let status: Value = serde_json::from_slice(&status.stdout).unwrap();
@@ -29,14 +30,14 @@ fn number(pair: &Value, name: &str) -> u64 {
     pair[name].as_str().unwrap().parse().unwrap()
 }
 
-/// Waits until each of three nodes has begun and ended a round with each other since now, with
-/// nothing left to do; returns how many keys were repaired in those rounds.
+/// Waits until every pair of the three nodes has completed a full round that started after this
+/// call. Returns the number of keys repaired in those rounds.
 fn a_round_of_all(cluster: &Cluster) -> u64 {
     let before = pairs(cluster, 0);
-    eventually("every pair to do two more rounds and match", || {
+    eventually("every pair to complete two more rounds", || {
         let now = pairs(cluster, 0);
         let done = before.iter().zip(&now).all(|((_, before), (_, now))| {
-            // The first of them may have begun before.
+            // The first of the two rounds may have started earlier.
             number(now, "rounds") >= number(before, "rounds") + 2 && now["state"] != "failed"
         });
         let repaired = |pairs: &[(String, Value)]| -> u64 {
@@ -46,7 +47,8 @@ fn a_round_of_all(cluster: &Cluster) -> u64 {
     })
 }
 
-/// Whether every node holds the same copy of a key. A node that just started may not be asked yet.
+/// Returns whether every node has the same copy of a key. Returns false if a node that just started
+/// is not reachable yet.
 fn all_alike(cluster: &Cluster, keyspace: &str, key: &str) -> bool {
     let client = cluster.client(0);
     let copy = |on: &str| {
@@ -59,7 +61,7 @@ fn all_alike(cluster: &Cluster, keyspace: &str, key: &str) -> bool {
     one.is_some() && one == two && two == three
 }
 
-/// From now on these nodes hand no hints over: what is missing must be found by comparing.
+/// Pauses hinted handoff on these nodes, so that only anti-entropy can repair missed writes.
 fn without_handoff(cluster: &Cluster, via: usize, nodes: &[&str]) {
     for node in nodes {
         ok(cluster.kvctl_via(via, &["hints", "pause", "--node", node]));
@@ -70,7 +72,7 @@ fn without_handoff(cluster: &Cluster, via: usize, nodes: &[&str]) {
 fn a_node_that_missed_writes_gets_them_though_nobody_reads() {
     let mut cluster = start();
     let keyspaces = ["default", "strict"];
-    // Values that are there before n3 goes, so that it misses overwrites and deletes too.
+    // Write values before n3 goes down, so that it also misses overwrites and deletes.
     let lines = |range: std::ops::Range<usize>, text: &str| -> Vec<u8> {
         let line = |i| format!("{{\"key\":\"k{i}\",\"value\":\"{text} {i}\"}}\n");
         range.map(line).collect::<String>().into_bytes()
@@ -78,7 +80,7 @@ fn a_node_that_missed_writes_gets_them_though_nobody_reads() {
     for keyspace in keyspaces {
         ok(cluster.kvctl(&["load", "-", "-k", keyspace]).stdin(&lines(0..60, "old")));
         for key in ["k0", "k59"] {
-            eventually("the old values on all", || {
+            eventually("the old values to reach all replicas", || {
                 all_alike(&cluster, keyspace, key).then_some(())
             });
         }
@@ -92,7 +94,7 @@ fn a_node_that_missed_writes_gets_them_though_nobody_reads() {
         let keys: Vec<String> = (40..80).map(|i| format!("k{i}")).collect();
         ok(cluster.kvctl_via(via, &["delete", "-k", keyspace]).args_of(&keys));
     }
-    eventually("n1 to say that it cannot compare with n3", || {
+    eventually("n1 to report a failed round with n3", || {
         let down = pairs(&cluster, 0);
         let to_n3 = down.iter().find(|(node, pair)| node == "n1" && pair["peer"] == "n3")?;
         (to_n3.1["state"] == "failed").then_some(())
@@ -103,7 +105,7 @@ fn a_node_that_missed_writes_gets_them_though_nobody_reads() {
     for keyspace in keyspaces {
         for i in 0..200 {
             let key = format!("k{i}");
-            eventually(&format!("{keyspace}/{key} to be alike on all"), || {
+            eventually(&format!("{keyspace}/{key} to be identical on all replicas"), || {
                 all_alike(&cluster, keyspace, &key).then_some(())
             });
         }
@@ -113,10 +115,10 @@ fn a_node_that_missed_writes_gets_them_though_nobody_reads() {
         assert_eq!(new.copies[0].value, "new 150");
     }
     let repaired: u64 = pairs(&cluster, 0).iter().map(|(_, pair)| number(pair, "repaired")).sum();
-    assert!(repaired > 0, "somebody repaired it");
+    assert!(repaired > 0, "anti-entropy must report the repairs");
 
-    a_round_of_all(&cluster); // what was under way comes to its end
-    assert_eq!(a_round_of_all(&cluster), 0, "with nothing to repair nothing is repaired");
+    a_round_of_all(&cluster); // let in-progress rounds finish
+    assert_eq!(a_round_of_all(&cluster), 0, "replicas in sync need no repair");
     for (node, pair) in pairs(&cluster, 0) {
         assert!(pair["matched_at"].is_string(), "{node} {pair}");
         assert_eq!(pair["error"], Value::Null, "{node} {pair}");
@@ -136,7 +138,7 @@ fn a_value_that_one_node_alone_has_spreads_to_all() {
     cluster.nodes[0].start();
     cluster.nodes[1].start();
     cluster.wait_until_up(0, &["n1", "n2", "n3"]);
-    eventually("the lone value to be on all", || {
+    eventually("the value to reach all replicas", || {
         all_alike(&cluster, "loose", "lone").then_some(())
     });
 }
@@ -157,7 +159,7 @@ fn repair_can_be_off_and_asked_for() {
     }
     assert!(!cluster.copy(0, "n3", b"k").present);
     ok(cluster.kvctl(&["repair", "start", "--node", "n1"]));
-    eventually("n1 to have brought n3 level", || {
+    eventually("n1 to synchronize n3", || {
         let now = pairs(&cluster, 0);
         let to_n3 = now.iter().find(|(node, pair)| node == "n1" && pair["peer"] == "n3").unwrap();
         (to_n3.1["state"] == "matched").then(|| assert_eq!(to_n3.1["repaired"], "1"))
@@ -175,7 +177,7 @@ fn a_round_waits_for_a_peer_whose_checkpoint_takes_longer_than_a_call_may() {
     let _slow = tests::faults::Failing::hangs_once(pid, "fdatasync", 35, &file);
     ok(cluster.kvctl(&["put", "key", "value", "--w", "2"]));
     ok(cluster.kvctl(&["repair", "start", "--node", "n1"]));
-    let (_, pair) = eventually("the round to end", || {
+    let (_, pair) = eventually("the round to finish", || {
         pairs(&cluster, 0).into_iter().find(|(_, pair)| number(pair, "rounds") > 0)
     });
     assert_eq!(pair["state"], "matched", "{pair}");

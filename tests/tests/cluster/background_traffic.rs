@@ -10,17 +10,20 @@ use std::time::{Duration, Instant};
 use tests::eventually;
 use tests::process::{Cluster, ok, run, text};
 
-/// Hints, and how long each is.
+/// The number of hints to create. `HINT_BYTES` is the size of each.
 const HINTS: usize = 40;
 const HINT_BYTES: usize = 512 * 1024;
 
-/// Who is stuck behind bulk waits for so long at least: then its link is given up.
+/// The time after which a stalled connection is dropped. A request queued behind bulk traffic would
+/// wait at least this long.
 const FOUND_DEAD_WITHIN: Duration = Duration::from_secs(5);
 
-/// Of a request. Longer than that, so that it is not its own deadline that ends it.
+/// The request timeout. It exceeds [`LINK_TIMEOUT`], so that a stalled request does not end by its
+/// own deadline.
 const PATIENCE_MS: u32 = 20_000;
 
-/// The way to a node. While it is narrow, what connects gets stuck once it has sent a little.
+/// A TCP proxy for a node. While `is_stalling` is set, new connections stall after sending a small
+/// amount of data.
 struct Way {
     address: String,
     narrow: Arc<AtomicBool>,
@@ -52,7 +55,8 @@ impl Way {
     }
 }
 
-/// Passes bytes on until either side leaves; true: until `left` were passed.
+/// Forwards bytes until either side closes. Returns true if it stopped because `left` bytes were
+/// forwarded.
 fn pass(mut from: &TcpStream, mut to: &TcpStream, mut left: usize) -> bool {
     let mut buffer = [0; 16 * 1024];
     while left > 0 {
@@ -67,7 +71,7 @@ fn pass(mut from: &TcpStream, mut to: &TcpStream, mut left: usize) -> bool {
     true
 }
 
-/// Keys n1 keeps for n3.
+/// Returns the number of hints that n1 stores for n3.
 fn kept(cluster: &Cluster) -> usize {
     let listed = run(cluster.kvctl_via(0, &["hints", "list", "--node", "n1", "-o", "json"]));
     let listed: serde_json::Value = serde_json::from_slice(&listed.stdout).unwrap();
@@ -100,9 +104,9 @@ fn requests_go_on_at_their_speed_while_bulk_to_the_same_node_is_stuck() {
     let told = cluster.nodes[0].log().len();
     way.narrow.store(true, Ordering::SeqCst);
     ok(cluster.kvctl_via(0, &["hints", "resume", "--node", "n1"]));
-    eventually("the hints to be stuck", || (way.stuck.load(Ordering::SeqCst) > 0).then_some(()));
+    eventually("hint delivery to stall", || (way.stuck.load(Ordering::SeqCst) > 0).then_some(()));
     let (began, mut slowest, mut done) = (Instant::now(), Duration::ZERO, 0);
-    // As long as it takes to find out that a link is dead.
+    // Run for as long as it takes to detect a dead connection.
     while began.elapsed() < FOUND_DEAD_WITHIN || done < 50 {
         let key = format!("k{}", done % 10);
         let put = PutRequest {
@@ -116,7 +120,7 @@ fn requests_go_on_at_their_speed_while_bulk_to_the_same_node_is_stuck() {
         let get = GetRequest { key: key.into(), r, timeout_ms, ..Default::default() };
         let started = Instant::now();
         cluster.block_on(async {
-            // Siblings would pile up: each put follows what the last get saw.
+            // Pass each get's context to the put, so that siblings do not accumulate.
             let seen = client.kv().get(get).await.unwrap().into_inner();
             client.kv().put(PutRequest { context: seen.context, ..put }).await.unwrap();
         });
@@ -125,15 +129,15 @@ fn requests_go_on_at_their_speed_while_bulk_to_the_same_node_is_stuck() {
     }
     eprintln!("{done} puts and gets, the slowest pair {slowest:?}");
     assert!(slowest < FOUND_DEAD_WITHIN, "the slowest of {done} took {slowest:?}");
-    assert_eq!(kept(&cluster), HINTS, "they were stuck all the while");
+    assert_eq!(kept(&cluster), HINTS, "hint delivery must stay stalled");
     let up = ok(cluster.kvctl_via(0, &["nodes", "list", "--state", "up", "-o", "name"]));
-    assert_eq!(text(&up).split_whitespace().count(), 3, "bulk says nothing of a node");
+    assert_eq!(text(&up).split_whitespace().count(), 3, "a stalled bulk connection must not mark the node as down");
 
-    // The stuck link is given up, and another is made.
+    // The stalled connection is dropped and replaced.
     way.narrow.store(false, Ordering::SeqCst);
-    eventually("all hints to be handed over", || (kept(&cluster) == 0).then_some(()));
+    eventually("all hints to be delivered", || (kept(&cluster) == 0).then_some(()));
     let [one, three] = ["n1", "n3"].map(|on| cluster.copy(0, on, b"large0"));
     assert!(three.present && one.digest == three.digest);
     let log = cluster.nodes[0].log();
-    assert!(!log[told..].contains("the link to n3 broke"), "that for requests is whole: {log}");
+    assert!(!log[told..].contains("the link to n3 broke"), "the request connection must stay intact: {log}");
 }

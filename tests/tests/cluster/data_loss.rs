@@ -9,10 +9,10 @@ use tests::process::{Cluster, ok, run, text};
 
 const KEYS: usize = 40;
 
-/// Three nodes, a strict keyspace, and keys in it whose newest value is on n1 and n2 alone. n1 and
-/// n3 are down.
+/// Starts three nodes with a strict keyspace whose newest values are only on n1 and n2. Leaves n1
+/// and n3 down.
 fn written_to_two() -> Cluster {
-    // Nothing but the vote makes n2 compare.
+    // Periodic anti-entropy is off, so only data-loss recovery makes n2 synchronize.
     let mut cluster = all_off();
     ok(cluster.kvctl(&["keyspaces", "create", "strict", "--mode", "strict"]));
     put_all(&cluster, "old");
@@ -34,37 +34,38 @@ fn get(cluster: &Cluster, via: usize, i: usize) -> (Option<i32>, Vec<u8>) {
     (got.status.code(), got.stdout)
 }
 
-/// Starts n2 on what is left of its data, with n3, which missed the newest values: no get may show
-/// an older one or none. Then n1, which has them, returns.
+/// Starts n2 on its remaining data together with n3, which missed the newest values, and asserts
+/// that no get returns a stale or missing value. Then restarts n1, which has the values, and checks
+/// that n2 recovers.
 fn no_get_forgets(cluster: &mut Cluster) {
     cluster.nodes[2].start();
     cluster.nodes[1].start();
     cluster.wait_until_up(1, &["n2", "n3"]);
-    // Through the node itself, and through one that asks it.
+    // Read through n2 itself and through a node that queries it.
     for (i, via) in (0..KEYS).flat_map(|i| [(i, 1), (i, 2)]) {
         let (code, shown) = get(cluster, via, i);
-        // Refused, or, on a machine that stands still, too late.
+        // The get is rejected, or times out if the machine stalls.
         let none = [Some(5), Some(7)].contains(&code) && shown.is_empty();
         assert!(none || shown == b"new", "k{i}: {code:?} {}", text(&shown));
     }
     for via in [1, 2] {
         let dump = run(cluster.kvctl_via(via, &["dump", "-k", "strict", "--timeout", "5s"]));
-        assert_ne!(dump.status.code(), Some(0), "a walk that lacks writes says so");
+        assert_ne!(dump.status.code(), Some(0), "an incomplete dump must fail");
     }
     let status = text(&ok(cluster.kvctl_via(1, &["status"])));
     assert!(status.contains("n2 lost data and has no vote until it is level"), "{status}");
-    // It coordinates puts if nobody else does.
+    // n2 still coordinates puts if no other node can.
     ok(cluster.kvctl_via(1, &["nodes", "drain", "n3", "--yes"]));
     ok(cluster.kvctl_via(1, &["put", "-k", "strict", "besides", "v", "--blind"]));
     ok(cluster.kvctl_via(1, &["nodes", "undrain", "n3", "--yes"]));
 
     cluster.nodes[0].start();
-    eventually("n2 to vote again", || {
+    eventually("n2 to count toward read quorums again", || {
         let shown = run(cluster.kvctl_via(2, &["nodes", "show", "n2", "-o", "json"]));
         let shown: Value = serde_json::from_slice(&shown.stdout).ok()?;
         (shown["data"]["lost_data"] == false).then_some(())
     });
-    // Without n1, n2 holds what it had lost.
+    // n2 now has the data that it lost, so reads succeed without n1.
     cluster.nodes[0].kill();
     for i in 0..KEYS {
         let shown = eventually("a get through n2 and n3", || {
@@ -99,7 +100,7 @@ fn a_node_on_an_older_database_has_no_vote_until_it_is_level() {
     cluster.nodes[2].kill();
     put_all(&cluster, "new");
     cluster.nodes[0].kill();
-    // Not the whole directory: its peers could tell nothing from how often it was started.
+    // Restore only the store, so that peers cannot detect the rollback from the start count.
     cluster.nodes[1].kill();
     std::fs::remove_dir_all(&store).unwrap();
     copy_files(backup.path(), &store);
@@ -114,8 +115,8 @@ fn a_node_put_back_from_a_copy_made_while_it_ran_has_no_vote_until_it_is_level()
     let (data, backup) = (cluster.nodes[1].data_dir.clone(), tempfile::tempdir().unwrap());
     copy_all(&data, backup.path());
     put_all(&cluster, "newer");
-    // n3 hears how far n2 has got, and remembers it when its link to n2 breaks.
-    eventually("n3 to have heard of all puts", || {
+    // n3 learns n2's write position, and persists it when its connection to n2 is lost.
+    eventually("n3 to learn n2's write position", || {
         let shown = run(cluster.kvctl_via(2, &["nodes", "show", "n2", "-o", "json"]));
         let shown: Value = serde_json::from_slice(&shown.stdout).ok()?;
         let puts: usize = shown["data"]["stats"]["puts"].as_str()?.parse().ok()?;
@@ -148,7 +149,8 @@ fn a_node_whose_log_is_damaged_has_no_vote_until_it_is_level() {
             continue;
         }
         let mut bytes = std::fs::read(&path).unwrap();
-        // Every group with a new value but the last: that one would be taken for a torn tail.
+        // Corrupt every commit group with a new value except the last, which would look like a torn
+        // tail.
         let new: Vec<usize> =
             bytes.windows(3).enumerate().filter(|(_, it)| it == b"new").map(|(at, _)| at).collect();
         for at in new.iter().rev().skip(1) {
@@ -157,22 +159,23 @@ fn a_node_whose_log_is_damaged_has_no_vote_until_it_is_level() {
         }
         std::fs::write(&path, bytes).unwrap();
     }
-    assert!(damaged > KEYS / 2, "the values are in the log: {damaged}");
+    assert!(damaged > KEYS / 2, "too few values found in the WAL: {damaged}");
     no_get_forgets(&mut cluster);
 }
 
-/// Wipes n2, and leaves it up alone: its cluster was given to it again, and nothing of `k` is back.
+/// Wipes n2 and leaves it as the only running node, after it has received the cluster layout but
+/// before it has recovered `k`.
 fn wiped_and_alone(cluster: &mut Cluster) {
     for node in [0, 2] {
         assert!(cluster.nodes[node].stop().success());
     }
-    // It is filled within a second or so. If n1 was not gone by then, once more.
-    eventually("n2 to have its cluster and no data", || {
+    // n2 recovers its data within about a second. Retry if n1 was not killed in time.
+    eventually("n2 to have the layout but no data", || {
         cluster.nodes[1].kill();
         std::fs::remove_dir_all(cluster.nodes[1].data_dir.join("store")).unwrap();
         cluster.nodes[1].start();
         cluster.nodes[0].start();
-        eventually("n2 to be given its cluster", || {
+        eventually("n2 to receive the layout", || {
             run(cluster.kvctl_via(1, &["ring", "show"])).status.success().then_some(())
         });
         cluster.nodes[0].kill();
@@ -180,9 +183,9 @@ fn wiped_and_alone(cluster: &mut Cluster) {
     });
 }
 
-/// Puts through n2 once it sees that the others are gone.
+/// Writes through n2 once it has detected that the other nodes are down.
 fn put_alone(cluster: &Cluster, value: &str) {
-    eventually("n2 to take a write alone", || {
+    eventually("n2 to accept a write alone", || {
         let put = ["put", "k", value, "--blind", "--w", "1"];
         run(cluster.kvctl_via(1, &put)).status.success().then_some(())
     });
@@ -199,8 +202,8 @@ fn all_off() -> Cluster {
     Cluster::start_with(3, |node| node.env = vec![("KVD_REPAIR_EVERY", "off".into())])
 }
 
-/// riak_kv#679: a coordinator that lost its copy names a write as it named one before, which then
-/// seems to be seen already and is dropped everywhere.
+/// Guards against riak_kv#679: a coordinator that lost its copy reuses a dot, so the new write
+/// looks already seen and every replica drops it.
 #[test]
 fn a_wiped_coordinator_reuses_no_causal_history() {
     let mut cluster = all_off();
@@ -221,8 +224,8 @@ fn a_wiped_coordinator_reuses_no_causal_history() {
     }
 }
 
-/// The same, with the tombstone that others still have: it must not cover a key made anew by one
-/// that has forgotten it.
+/// A tombstone that other replicas still have must not cover a new value from a coordinator that
+/// lost that tombstone.
 #[test]
 fn a_tombstone_elsewhere_never_dooms_a_key_made_anew() {
     let mut cluster = all_off();
@@ -236,7 +239,8 @@ fn a_tombstone_elsewhere_never_dooms_a_key_made_anew() {
     }
 }
 
-/// A put is judged by a whole copy: what that refuses, a poorer one must not take.
+/// The sibling limit must be checked against a complete copy. A replica that lost data must not
+/// accept a put that a complete replica would reject.
 #[test]
 fn a_put_that_a_replica_refuses_for_its_siblings_is_not_taken_by_one_that_lost_them() {
     let mut cluster = all_off();

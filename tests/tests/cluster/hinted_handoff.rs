@@ -8,13 +8,13 @@ use tests::eventually;
 use tests::process::{Cluster, ok, run, text};
 
 fn hints(cluster: &Cluster, via: usize) -> Vec<serde_json::Value> {
-    // Exit 12: a node that is down cannot be asked, and is listed so.
+    // The command exits with 12 if a node is down, and lists that node as unreachable.
     let listed = run(cluster.kvctl_via(via, &["hints", "list", "-o", "json"]));
     let listed: serde_json::Value = serde_json::from_slice(&listed.stdout).unwrap();
     listed["data"].as_array().unwrap().clone()
 }
 
-/// Keys kept for `target`, as `node` says of itself.
+/// Returns the number of hints that the node at `position` reports for `target`.
 fn kept(cluster: &Cluster, position: usize, target: &str) -> u64 {
     let name = format!("n{}", position + 1);
     let hints = hints(cluster, position);
@@ -22,14 +22,15 @@ fn kept(cluster: &Cluster, position: usize, target: &str) -> u64 {
     of.map(|hint| hint["keys"].as_str().unwrap().parse::<u64>().unwrap()).sum()
 }
 
-/// What `nodes show` tells of n3's lag.
+/// Returns n3's replication lag as reported by `kvctl nodes show`.
 fn lag(cluster: &Cluster) -> serde_json::Value {
     let shown = ok(cluster.kvctl_via(0, &["nodes", "show", "n3", "-o", "json"]));
     let shown: serde_json::Value = serde_json::from_slice(&shown).unwrap();
     shown["data"]["lag"].clone()
 }
 
-/// Keys that n3 lacks by `ring show`, summed over the partitions, and whether that is all.
+/// Returns the number of keys that n3 is missing according to `ring show`, summed over all
+/// partitions, and whether the lag of every partition is known.
 fn lag_by_partition(cluster: &Cluster) -> (u64, bool) {
     let shown = ok(cluster.kvctl_via(0, &["ring", "show", "-o", "json"]));
     let shown: serde_json::Value = serde_json::from_slice(&shown).unwrap();
@@ -41,7 +42,7 @@ fn lag_by_partition(cluster: &Cluster) -> (u64, bool) {
     (keys, of.iter().all(|replica| replica["lag_known"] == true))
 }
 
-/// A key whose homes are nodes of these positions and no other.
+/// Finds a key whose primary replicas are exactly the nodes with these indexes.
 fn key_of(cluster: &Cluster, homes: &[usize]) -> String {
     let client = cluster.client(homes[0]);
     let mut wanted: Vec<String> = homes.iter().map(|home| format!("n{}", home + 1)).collect();
@@ -61,7 +62,7 @@ fn key_of(cluster: &Cluster, homes: &[usize]) -> String {
 }
 
 fn wait_until_down(cluster: &Cluster, via: usize, count: usize) {
-    eventually("the dead to be seen", || {
+    eventually("the failed nodes to be detected", || {
         let down = run(cluster.kvctl_via(via, &["nodes", "list", "--state", "down", "-o", "name"]));
         (text(&down.stdout).split_whitespace().count() == count).then_some(())
     });
@@ -76,11 +77,12 @@ fn a_node_that_was_away_is_given_what_it_missed_without_anybody_reading() {
         ok(cluster.kvctl_via(i % 2, &["put", &format!("k{i}"), &format!("v{i}")]));
     }
     ok(cluster.kvctl_via(0, &["delete", "k0"]));
-    // Whoever coordinated a write keeps it. Paused, so that a holder can be killed in between.
+    // Each write's coordinator stores its hint. Handoff is paused below, so that a hint holder can
+    // be killed before delivery.
     eventually("a hint for every write", || {
         (kept(&cluster, 0, "n3") + kept(&cluster, 1, "n3") == 40).then_some(())
     });
-    eventually("what n3 lacks to be told", || {
+    eventually("n3's lag to be reported", || {
         let lag = lag(&cluster);
         (lag["keys"] == "40" && lag["since"].is_string()).then_some(())
     });
@@ -91,15 +93,15 @@ fn a_node_that_was_away_is_given_what_it_missed_without_anybody_reading() {
     cluster.nodes[2].start();
     cluster.wait_until_up(0, &["n1", "n2", "n3"]);
     assert_eq!(kept(&cluster, 0, "n3") + kept(&cluster, 1, "n3"), 40);
-    // Its hints survive the holder, and it goes on by itself.
+    // Hints survive a crash of their holder, which resumes delivery automatically.
     cluster.nodes[0].kill();
     cluster.nodes[0].start();
     cluster.wait_until_up(1, &["n1", "n2", "n3"]);
-    eventually("n1 to hand over its own", || (kept(&cluster, 0, "n3") == 0).then_some(()));
-    assert!(kept(&cluster, 1, "n3") > 0, "n2 is still told to wait");
+    eventually("n1 to deliver its hints", || (kept(&cluster, 0, "n3") == 0).then_some(()));
+    assert!(kept(&cluster, 1, "n3") > 0, "handoff on n2 is still paused");
     ok(cluster.kvctl_via(0, &["hints", "resume"]));
-    eventually("no hint to be left", || hints(&cluster, 0).is_empty().then_some(()));
-    eventually("n3 to be told level", || {
+    eventually("all hints to be delivered", || hints(&cluster, 0).is_empty().then_some(()));
+    eventually("n3 to be reported as in sync", || {
         let lag = lag(&cluster);
         let level = lag["since"].is_null() && lag["unheard"] == serde_json::json!([]);
         level.then_some(())
@@ -122,7 +124,7 @@ fn with_two_homes_down_fallbacks_count_and_serve_and_hand_over() {
         cluster.nodes[dead].kill();
     }
     [0, 3, 4].into_iter().for_each(|via| wait_until_down(&cluster, via, 2));
-    // W is 2: one home, and a fallback.
+    // W = 2 is met by one primary replica and one fallback.
     let put = ok(cluster.kvctl_via(3, &["put", &key, "after", "-o", "json"]));
     let put: serde_json::Value = serde_json::from_slice(&put).unwrap();
     let hinted = &put["quorum"]["hinted"];
@@ -134,12 +136,12 @@ fn with_two_homes_down_fallbacks_count_and_serve_and_hand_over() {
     for dead in [1, 2] {
         cluster.nodes[dead].start();
     }
-    eventually("no hint to be left", || hints(&cluster, 0).is_empty().then_some(()));
+    eventually("all hints to be delivered", || hints(&cluster, 0).is_empty().then_some(()));
     let copies = ["n1", "n2", "n3"].map(|on| cluster.copy(0, on, key.as_bytes()).digest);
     assert!(copies.iter().all(|copy| *copy == copies[0] && !copy.is_empty()));
 }
 
-/// How many keys each node has, as n1 was told.
+/// Returns the number of keys on each node, as reported by n1.
 fn keys(cluster: &Cluster) -> Vec<u64> {
     let ask = GetClusterRequest::default();
     let client = cluster.client(0);
@@ -163,19 +165,19 @@ fn a_write_that_was_begun_reaches_every_replica_though_its_time_was_over() {
     let everywhere =
         PutRequest { keyspace: "everywhere".into(), timeout_ms: 1, ..Default::default() };
     let mut numbers = 0..;
-    eventually("some to be over before a quick disk has got to them", || {
+    eventually("a put to time out before it reaches the disk", || {
         let some: Vec<usize> = numbers.by_ref().take(200).collect();
         let short = some.into_iter().map(|number| put(number, everywhere.clone(), None));
         cluster.block_on(join_all(short)).iter().any(Result::is_err).then_some(())
     });
-    eventually("all nodes to have the same", || {
+    eventually("all nodes to have the same number of keys", || {
         let keys = keys(&cluster);
         (keys.len() == 4 && keys[0] > 0 && keys.iter().all(|of| *of == keys[0])).then_some(())
     });
 
-    // A replica that does not respond, and is not known to be down. Some clients wait until it is.
-    // On a busy machine a short timeout can also expire before the write has begun, so the round is
-    // repeated until it has expired during one.
+    // One replica is unresponsive but not yet known to be down. Some clients wait until it is. On a
+    // busy machine a short timeout can also expire before the write has begun, so the round is
+    // repeated until a timeout expires during a write.
     eventually("a client to time out during its write", || {
         (0..4).for_each(|via| cluster.wait_until_up(via, &["n1", "n2", "n3", "n4"]));
         let round: Vec<usize> = numbers.by_ref().take(36).collect();
@@ -191,9 +193,9 @@ fn a_write_that_was_begun_reaches_every_replica_though_its_time_was_over() {
             )
         });
         for unmet in long.iter().filter_map(|done| done.as_ref().err()) {
-            assert!(!unmet.message().contains("gave no answer in"), "there was time left: {unmet}");
+            assert!(!unmet.message().contains("gave no answer in"), "the put must not reach its deadline: {unmet}");
         }
-        cluster.nodes[2].kill(); // it loses what it was sent
+        cluster.nodes[2].kill(); // discards the writes queued for it
         cluster.nodes[2].start();
         let mut was_interrupted = false;
         for (index, number) in round.iter().enumerate() {
@@ -238,8 +240,8 @@ fn with_every_home_down_sloppy_takes_writes_and_strict_refuses_in_words() {
     for dead in 0..3 {
         cluster.nodes[dead].start();
     }
-    eventually("no hint to be left", || hints(&cluster, 3).is_empty().then_some(()));
-    // Each blind put is a sibling, on every home.
+    eventually("all hints to be delivered", || hints(&cluster, 3).is_empty().then_some(()));
+    // Each blind put becomes a sibling on every primary replica.
     let copies = ["n1", "n2", "n3"].map(|on| cluster.copy(3, on, key.as_bytes()));
     for copy in &copies {
         assert_eq!((copy.copies.len(), &copy.digest), (2, &copies[0].digest));
@@ -260,22 +262,22 @@ fn at_its_bound_a_hint_store_refuses_no_write_and_comparing_finds_the_rest() {
         ok(cluster.kvctl_via(i % 2, &["put", &format!("k{i}"), &value]));
     }
     let overflowed = |hint: &serde_json::Value| hint["overflowed"] == true;
-    eventually("both stores to be full", || {
+    eventually("both hint stores to be full", || {
         (hints(&cluster, 0).iter().filter(|hint| overflowed(hint)).count() == 2).then_some(())
     });
-    assert!(kept(&cluster, 0, "n3") < KEYS as u64 / 2, "not all fit");
+    assert!(kept(&cluster, 0, "n3") < KEYS as u64 / 2, "some hints must have been dropped");
     assert_eq!(lag(&cluster)["more"], true);
 
     cluster.nodes[2].start();
-    eventually("what was kept to be handed over", || {
+    eventually("the stored hints to be delivered", || {
         (kept(&cluster, 0, "n3") + kept(&cluster, 1, "n3") == 0).then_some(())
     });
-    // Nobody knows what else is missing, and it is said so, until the copies were compared.
+    // The lag is reported as incomplete until anti-entropy has compared the replicas.
     assert_eq!(lag(&cluster)["more"], true);
     let missing = |key: usize| !cluster.copy(0, "n3", format!("k{key}").as_bytes()).present;
     assert!((0..KEYS).any(missing));
     ok(cluster.kvctl_via(0, &["repair", "start"]));
-    eventually("nothing more to be missing", || {
+    eventually("the remaining keys to be repaired", || {
         (hints(&cluster, 0).is_empty() && lag(&cluster)["more"] == false).then_some(())
     });
     assert!(!(0..KEYS).any(missing));

@@ -1,17 +1,17 @@
-//! Which start of a node goes on with its last life: real processes, real directories.
+//! Tests when a restarted node keeps its incarnation, with real processes and data directories.
 
 use std::path::Path;
 use tests::eventually;
 use tests::process::{Cluster, ok};
 
 fn incarnation(cluster: &Cluster, node: &str) -> String {
-    let via = usize::from(node == "n1"); // what another node was told
+    let via = usize::from(node == "n1"); // query a different node
     let shown = ok(cluster.kvctl_via(via, &["nodes", "show", node, "-o", "json"]));
     let shown: serde_json::Value = serde_json::from_slice(&shown).unwrap();
     shown["data"]["stats"]["incarnation"].as_str().unwrap_or_default().to_owned()
 }
 
-/// Stops node `position` cleanly and starts it again, with `meanwhile` in between.
+/// Stops node `position` cleanly, calls `meanwhile` on its data directory, and starts it again.
 fn restart(cluster: &mut Cluster, position: usize, meanwhile: impl FnOnce(&Path)) {
     assert!(cluster.nodes[position].stop().success());
     meanwhile(&cluster.nodes[position].data_dir.clone());
@@ -40,12 +40,12 @@ fn an_incarnation_goes_on_after_a_clean_stop_and_not_after_a_kill() {
         Some(incarnation(&cluster, "n2")).filter(|shown| !shown.is_empty())
     });
     restart(&mut cluster, 1, |_| {});
-    eventually("n2 to go on in its incarnation", || {
+    eventually("n2 to keep its incarnation", || {
         (incarnation(&cluster, "n2") == first).then_some(())
     });
     cluster.nodes[1].kill();
     cluster.nodes[1].start();
-    eventually("n2 to live another life", || {
+    eventually("n2 to start a new incarnation", || {
         let shown = incarnation(&cluster, "n2");
         (!shown.is_empty() && shown != first).then_some(())
     });
@@ -61,34 +61,35 @@ fn a_directory_put_back_from_an_older_copy_erases_nothing() {
     let first = eventually("n2's incarnation", || {
         Some(incarnation(&cluster, "n2")).filter(|shown| !shown.is_empty())
     });
-    // n2 replaces the value, under the actor its copy has from before.
+    // n2 replaces the value, using the actor that its copy already has.
     let seen = cluster.dir().join("seen").display().to_string();
     ok(cluster.kvctl_via(1, &["get", "k", "--context-out", &seen]));
     ok(cluster.kvctl_via(1, &["put", "k", "second", "--context", &format!("@{seen}")]));
     assert_eq!(ok(cluster.kvctl_via(0, key)), b"second");
 
-    // Both stops were clean, and its file and database agree: n2 itself cannot know.
+    // Both shutdowns were clean and the identity file matches the database, so n2 cannot detect the
+    // rollback itself.
     restart(&mut cluster, 1, |data| {
         std::fs::remove_dir_all(data).unwrap();
         copy_dir(backup.path(), data);
     });
-    ok(cluster.kvctl_via(1, &["put", "k", "third", "--blind"])); // blind, and coordinated on the older copy
+    ok(cluster.kvctl_via(1, &["put", "k", "third", "--blind"])); // coordinated on the older copy
     eventually("both values on every node", || {
         (0..3)
             .all(|via| cluster.copy(0, &format!("n{}", via + 1), b"k").copies.len() == 2)
             .then_some(())
     });
-    eventually("n2 to live another life", || {
+    eventually("n2 to start a new incarnation", || {
         let shown = incarnation(&cluster, "n2");
         (!shown.is_empty() && shown != first).then_some(())
     });
-    // The first peer it tells its start says so. It then begins another, and the second peer may hear
-    // of that one alone.
+    // The first peer that n2 contacts detects the rollback. n2 then starts a new incarnation, so
+    // the second peer may see only that one.
     let says = |node: usize, what: &str| cluster.nodes[node].log().contains(what);
-    eventually("a peer to say that n2 runs on an older copy", || {
+    eventually("a peer to log n2's rollback", || {
         [0, 2].into_iter().any(|peer| says(peer, "n2 runs on an older copy")).then_some(())
     });
-    eventually("n2 to say the same of itself", || {
+    eventually("n2 to log its own rollback", || {
         says(1, "this data directory is an older copy").then_some(())
     });
 }

@@ -13,13 +13,13 @@ use tests::topology::wait_until_settled;
 
 const KEYS: usize = 40;
 
-/// No comparison brings a node what it missed.
+/// Disables anti-entropy, so that it cannot repair the writes that a node missed.
 fn no_repair(node: &mut Node) {
     node.env.push(("KVD_REPAIR_EVERY", "off".into()));
 }
 
 fn json(bytes: &[u8]) -> Value {
-    serde_json::from_slice(bytes).unwrap_or_else(|_| panic!("no JSON: {}", text(bytes)))
+    serde_json::from_slice(bytes).unwrap_or_else(|_| panic!("invalid JSON: {}", text(bytes)))
 }
 
 #[test]
@@ -34,7 +34,7 @@ fn every_node_says_what_happened_and_one_that_is_down_why_it_does_not() {
         |node: &NodeEvents, text: &str| node.events.iter().any(|event| event.text.contains(text));
     assert!(events(&cluster, 0).iter().all(|node| has(node, "cluster test")));
     cluster.nodes[2].kill();
-    let after = eventually("both others to say that n3 is down", || {
+    let after = eventually("both other nodes to report n3 as down", || {
         let all = events(&cluster, 0);
         all[..2].iter().all(|node| has(node, "n3 down")).then_some(all)
     });
@@ -44,7 +44,7 @@ fn every_node_says_what_happened_and_one_that_is_down_why_it_does_not() {
     assert!(later[0].events.iter().all(|event| event.seq > down.seq), "{later:?}");
 }
 
-/// Ended with this exit code.
+/// Asserts that a command exited with this code.
 fn exits(output: &Output, code: i32) {
     let said = || format!("{}\n{}", text(&output.stdout), text(&output.stderr));
     assert_eq!(output.status.code(), Some(code), "{}", said());
@@ -66,7 +66,7 @@ fn layout(cluster: &Cluster, via: usize) -> LayoutView {
     view.unwrap().into_inner()
 }
 
-/// Names of the replicas of each partition.
+/// Returns the replica names of each partition.
 fn rows(layout: &LayoutView, n: u32) -> Vec<Vec<&str>> {
     let table = layout.tables.iter().find(|table| table.n == n).unwrap();
     let name = |slot: &u32| layout.members[*slot as usize].name.as_str();
@@ -77,9 +77,9 @@ fn weight(layout: &LayoutView, node: &str) -> u32 {
     layout.members.iter().find(|member| member.name == node).map_or(0, |member| member.weight)
 }
 
-// === what is said to be typed ===
+// === suggested commands ===
 
-/// A shell that reaches nobody unless it is told whom.
+/// Runs a shell command in a clean environment, with no endpoints configured.
 fn shell(dir: &Path, command: &str) -> Output {
     let path = binary("kvctl").parent().unwrap().display().to_string();
     let mut bash = Command::new("bash");
@@ -87,7 +87,7 @@ fn shell(dir: &Path, command: &str) -> Output {
     bash.env("PATH", format!("{path}:/usr/bin:/bin")).stdin(Stdio::null()).output().unwrap()
 }
 
-/// Commands that were told to be typed: each on a line of its own, or behind a colon.
+/// Extracts the commands that kvctl suggested, either on a `try` line or after a colon.
 fn told(output: &Output) -> Vec<String> {
     let command = |line: &str| {
         let tried = line.strip_prefix("  try    ").map(str::to_owned);
@@ -100,13 +100,13 @@ fn told(output: &Output) -> Vec<String> {
 fn what_is_said_to_be_typed_runs_as_it_stands() {
     let cluster = Cluster::blank(1);
     let (dir, at) = (cluster.dir(), cluster.nodes[0].address.clone());
-    // Only what nobody but the user knows is for him to fill in.
+    // Fill in the placeholders for values that only the user can know.
     let filled_in = |command: &str| {
         let known = [("NAME", "try"), ("NODE", "n1"), ("HOST:PORT", &at)];
         let known = known.iter().chain(&[("KEY", "k"), ("VALUE", "v"), ("FILE", "file")]);
         known.fold(command.to_owned(), |command, (name, value)| command.replace(name, value))
     };
-    // What wants a yes says how that is typed as well.
+    // A command that needs confirmation suggests how to confirm it.
     let follow = |command: &str| {
         let command = filled_in(command);
         let mut done = shell(dir, &command);
@@ -125,7 +125,7 @@ fn what_is_said_to_be_typed_runs_as_it_stands() {
     };
     let done = |command: &str| follow(&format!("kvctl --endpoint {at} {command}"));
 
-    refused("get k", 8, 1); // it makes the cluster
+    refused("get k", 8, 1); // the suggestion creates the cluster
     refused("put k v -k logs", 3, 1);
     refused("put k v -k 'no name'", 3, 1);
     refused("keyspaces create strict --mode strict --compression lz4", 2, 1);
@@ -138,7 +138,7 @@ fn what_is_said_to_be_typed_runs_as_it_stands() {
         let siblings = || ["a", "b"].map(|value| done(&format!("put {key} {value} --blind")));
         siblings();
         refused(&format!("get {key}"), 4, 3);
-        assert_eq!(done(&format!("get {key}")).stdout, b"v", "what was tried resolved it");
+        assert_eq!(done(&format!("get {key}")).stdout, b"the suggested command must resolve the conflict", "what was tried resolved it");
         siblings();
         refused(&format!("put {key} c"), 4, 2);
         siblings();
@@ -154,7 +154,7 @@ fn what_is_said_to_be_typed_runs_as_it_stands() {
     refused("help nonsense", 2, 2);
     refused("hints drop --for n1", 9, 1);
 
-    // What was changed is changed back by following what is said.
+    // Following the suggested commands undoes a change.
     let changed = done("nodes set n1 --weight 3 --op-id heavier");
     assert_eq!(weight(&layout(&cluster, 0), "n1"), 3);
     let shown = done("plan create --undo heavier");
@@ -165,7 +165,7 @@ fn what_is_said_to_be_typed_runs_as_it_stands() {
     refused("ops cancel heavier", 8, 1);
 }
 
-// === plans that change nothing, and back ===
+// === no-op plans and undo ===
 
 #[test]
 fn a_balanced_cluster_plans_no_move_and_what_was_done_is_undone() {
@@ -180,14 +180,14 @@ fn a_balanced_cluster_plans_no_move_and_what_was_done_is_undone() {
         assert!(text(&done.stdout).starts_with("nothing to change"), "{}", text(&done.stdout));
     };
     balanced();
-    assert_eq!(layout(&cluster, 0).layout, before.layout, "no layout more");
+    assert_eq!(layout(&cluster, 0).layout, before.layout, "no new layout must be created");
 
     let set = ["nodes", "set", "n1", "--weight", "3", "--op-id", "heavier", "--yes"];
     exits(&run(cluster.kvctl(&[&set[..], &["--timeout", "60s"]].concat())), 0);
-    wait_until_settled(&cluster, "n1 heavier", |layout| weight(layout, "n1") == 3);
+    wait_until_settled(&cluster, "n1 at weight 3", |layout| weight(layout, "n1") == 3);
     balanced();
 
-    // It is done: what comes next is neither paused nor throttled by this.
+    // The operation has finished, so these commands must not pause or throttle later ones.
     for steer in [&["ops", "pause", "heavier"][..], &["ops", "throttle", "heavier", "1KiB/s"]] {
         let steered = run(cluster.kvctl(steer));
         exits(&steered, 0);
@@ -199,10 +199,10 @@ fn a_balanced_cluster_plans_no_move_and_what_was_done_is_undone() {
     let undo = ["plan", "create", "--undo", "heavier", "--out", &file, "-o", "json"];
     let undo = json(&ok(cluster.kvctl(&undo)));
     assert_ne!(undo["data"]["copies_moved"], "0", "{undo:#}");
-    assert_eq!(weight(&layout(&cluster, 0), "n1"), 3, "a plan changes nothing");
+    assert_eq!(weight(&layout(&cluster, 0), "n1"), 3, "creating a plan must not change the layout");
     let apply = ["plan", "apply", &file, "--yes", "--timeout", "60s"];
     exits(&run(cluster.kvctl_via(2, &apply)), 0);
-    let after = wait_until_settled(&cluster, "n1 as it was", |layout| weight(layout, "n1") == 1);
+    let after = wait_until_settled(&cluster, "n1 at its original weight", |layout| weight(layout, "n1") == 1);
     let copies = |layout: &LayoutView, node: &str| {
         rows(layout, 3).iter().filter(|row| row.contains(&node)).count()
     };
@@ -217,9 +217,10 @@ fn a_balanced_cluster_plans_no_move_and_what_was_done_is_undone() {
     }
 }
 
-// === what is safe ===
+// === safety checks ===
 
-/// What is said of each node, and of a quorum, is counted here from the table of replicas, and tried.
+/// Recomputes the reported safety of stopping each node and of each quorum from the replica table,
+/// and verifies it with real requests.
 #[test]
 fn who_may_be_stopped_and_what_a_quorum_means_is_what_comes_of_it() {
     let mut cluster = Cluster::start(5);
@@ -235,7 +236,7 @@ fn who_may_be_stopped_and_what_a_quorum_means_is_what_comes_of_it() {
         exits(&may_stop(&cluster, node), 0);
     }
 
-    // At once, while it still counts as up.
+    // Check immediately, before the failure detector marks the node as down.
     cluster.nodes[4].kill();
     exits(&run(cluster.kvctl_via(0, &["check"])), 11);
     exits(&may_stop(&cluster, "n1"), 11);
@@ -257,7 +258,7 @@ fn who_may_be_stopped_and_what_a_quorum_means_is_what_comes_of_it() {
         exits(&may_stop(&cluster, node), if shared == 0 { 0 } else { 11 });
     }
 
-    // Another W, without setting it.
+    // Evaluate other values of W without applying them.
     let without_n5 = rows.iter().filter(|row| row.contains(&"n5")).count();
     let what_if = |cluster: &Cluster, w: &str| {
         let tried = ["quorum", "what-if", "-k", "strict", "--w", w, "-o", "json"];
@@ -275,7 +276,8 @@ fn who_may_be_stopped_and_what_a_quorum_means_is_what_comes_of_it() {
         (&2.into(), &0.into())
     );
 
-    // And so it comes: with W=3 a put fails where n5 is a replica and nowhere else, with two.
+    // Verify the prediction: a put with W = 3 fails exactly where n5 is a replica, and one with W =
+    // 2 never fails.
     for i in 0..KEYS {
         let located =
             json(&ok(cluster.kvctl_via(0, &["locate", &key(i), "-k", "strict", "-o", "json"])));
@@ -289,7 +291,8 @@ fn who_may_be_stopped_and_what_a_quorum_means_is_what_comes_of_it() {
         assert_eq!(put("3"), Some(if is_short { 5 } else { 0 }), "{}", key(i));
     }
 
-    // Without two, a partition may have one replica: others stand in for the rest if they may.
+    // With two nodes down, a partition may have one live replica. Fallbacks replace the others in a
+    // sloppy keyspace.
     cluster.nodes[3].kill();
     cluster.wait_until_up(0, &["n1", "n2", "n3"]);
     let is_short = |row: &Vec<&str>| row.contains(&"n4") && row.contains(&"n5");
@@ -316,9 +319,9 @@ fn who_may_be_stopped_and_what_a_quorum_means_is_what_comes_of_it() {
     }
 }
 
-// === one after the other ===
+// === rolling restart ===
 
-/// The commands that restart every node, as docs/operating.md has them.
+/// Returns the rolling restart script from docs/operating.md.
 fn documented_restart() -> String {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
     let text = std::fs::read_to_string(root.join("docs/operating.md")).unwrap();
@@ -326,7 +329,7 @@ fn documented_restart() -> String {
     blocks.find(|block| block.contains("systemctl restart kvd")).unwrap().to_owned()
 }
 
-/// Stands for the real one: has this test restart the node, unless one is down already.
+/// A fake `ssh` that asks this test to restart the node, and fails if any node is already down.
 const SSH: &str = r#"#!/bin/bash
 for at in ${KVCTL_ENDPOINTS//,/ }; do (exec 3<>"/dev/tcp/${at/://}") || exit 1; done
 echo "$1" > asked && read -r _ < answered
@@ -360,7 +363,7 @@ fn every_node_is_restarted_as_documented_and_no_request_fails() {
         let Some(at) = cluster.nodes.iter().position(|node| node.name == asked) else {
             break asked.to_owned();
         };
-        // The command that restarts it returns while it is not there yet.
+        // The restart command returns before the node is up again.
         stopped_cleanly &= cluster.nodes[at].stop().success();
         std::fs::write(dir.join("answered"), "done\n").unwrap();
         let wait = ["nodes", "wait", asked, "--for", "up", "--timeout", "200ms"];
@@ -370,7 +373,7 @@ fn every_node_is_restarted_as_documented_and_no_request_fails() {
     };
     restarting.wait().unwrap();
     assert!(stopped_cleanly);
-    assert_eq!(waited, [Some(7); 3], "who is down is not up");
+    assert_eq!(waited, [Some(7); 3], "waiting for a stopped node must time out");
     assert_eq!(
         (ended.as_str(), &restarted[..]),
         ("exit 0", &["n1", "n2", "n3"].map(String::from)[..])
@@ -378,14 +381,14 @@ fn every_node_is_restarted_as_documented_and_no_request_fails() {
     let summary = Summary::of(&load.stop());
     for kind in ["get", "put"] {
         let counts = summary.of_kind(kind);
-        assert!(counts.ok > 20, "too few to say anything\n{summary}");
+        assert!(counts.ok > 20, "too few successful operations\n{summary}");
         assert_eq!(counts.failed + counts.indeterminate, 0, "{kind}s failed\n{summary}");
     }
 }
 
-// === the dead, and what goes with them ===
+// === removing dead nodes ===
 
-/// A key whose replicas, of two, are these.
+/// Finds a key whose two replicas are these nodes.
 fn key_on(cluster: &Cluster, via: usize, keyspace: &str, nodes: [&str; 2]) -> String {
     let layout = layout(cluster, via);
     let rows = rows(&layout, 2);
@@ -411,12 +414,12 @@ fn a_dead_node_that_takes_data_along_is_removed_only_by_force() {
         let located = json(&ok(cluster.kvctl(&located)));
         let homes = located["data"]["preference"].as_array().unwrap().iter();
         if homes.clone().any(|home| home["node"] == on && home["fallback"] == false) {
-            eventually("each replica to have it", || {
+            eventually("the key to reach each replica", || {
                 cluster.copy_in("thin", 0, on, key(i).as_bytes()).present.then_some(())
             });
         }
     }
-    // What n4 alone has acknowledged goes with it.
+    // A write that only n4 acknowledged is lost with it.
     cluster.nodes[2].kill();
     cluster.wait_until_up(3, &["n1", "n2", "n4"]);
     let lost = key_on(&cluster, 3, "thin", ["n3", "n4"]);
@@ -432,7 +435,7 @@ fn a_dead_node_that_takes_data_along_is_removed_only_by_force() {
     let dry = [&remove[..], &["--dry-run", "-o", "json"]].concat();
     let dry = json(&ok(cluster.kvctl(&dry)));
     let losses = dry["data"]["losses"].as_array().unwrap();
-    assert_eq!(losses.len(), 1, "W others have all of the other keyspace: {losses:#?}");
+    assert_eq!(losses.len(), 1, "other nodes have all data of the default keyspace: {losses:#?}");
     assert_eq!(
         (&losses[0]["keyspace"], &losses[0]["thin"], &losses[0]["node"]),
         (&"thin".into(), &with_n4.into(), &"n4".into()),
@@ -444,12 +447,12 @@ fn a_dead_node_that_takes_data_along_is_removed_only_by_force() {
         exits(&refused, 8);
         let said = text(&refused.stderr);
         assert!(said.contains("--force=data-loss") && said.contains("thin"), "{said}");
-        assert_eq!(layout(&cluster, 0).layout, before.layout, "nothing was changed");
+        assert_eq!(layout(&cluster, 0).layout, before.layout, "a rejected removal must not change the layout");
     }
     exits(&run(cluster.kvctl(&[&remove[..], &["--force=data-loss"]].concat())), 0);
     wait_until_settled(&cluster, "three nodes", |layout| layout.members.len() == 3);
     let gone = run(cluster.kvctl(&["get", &lost, "-k", "thin"]));
-    assert_eq!(gone.status.code(), Some(3), "as was said: {}", text(&gone.stderr));
+    assert_eq!(gone.status.code(), Some(3), "the key must be lost, as the plan predicted: {}", text(&gone.stderr));
     for i in 0..KEYS {
         for (keyspace, r) in [("default", "3"), ("thin", "2")] {
             let get = ["get", &key(i), "-k", keyspace, "--r", r];
@@ -473,17 +476,17 @@ fn a_removal_ends_although_nobody_is_left_of_some_copies() {
     wait_until_settled(&cluster, "three nodes", |layout| layout.members.len() == 3);
     let found = (0..KEYS).filter(|i| {
         let got = run(cluster.kvctl(&["get", &key(*i), "-k", "single"]));
-        assert!(matches!(got.status.code(), Some(0 | 3)), "there or gone: {}", text(&got.stderr));
+        assert!(matches!(got.status.code(), Some(0 | 3)), "the key must be either found or absent: {}", text(&got.stderr));
         got.status.success()
     });
     let found = found.count();
-    assert!(found > KEYS / 2 && found < KEYS, "{found} of {KEYS} were elsewhere");
+    assert!(found > KEYS / 2 && found < KEYS, "{found} of {KEYS} keys survived");
     ok(cluster.kvctl(&["put", &key(0), "new", "-k", "single", "--blind"]));
 }
 
-// === who leaves while another is down ===
+// === removing a node while another is down ===
 
-/// Keys that one node keeps for another.
+/// Returns the number of hints that `node` stores for `target`.
 fn kept(cluster: &Cluster, node: &str, target: &str) -> Option<u64> {
     let listed = run(cluster.kvctl_via(1, &["hints", "list", "--node", node, "-o", "json"]));
     let listed: Value = serde_json::from_slice(&listed.stdout).ok()?;
@@ -493,7 +496,8 @@ fn kept(cluster: &Cluster, node: &str, target: &str) -> Option<u64> {
 
 #[test]
 fn who_leaves_hands_on_what_it_keeps_for_a_node_that_is_down() {
-    // Who is down is a replica of everything, before and after: nothing waits for it.
+    // The stopped node is a replica of every partition before and after the change, so no transfer
+    // waits for it.
     let mut cluster = Cluster::blank_with(5, no_repair);
     let members = cluster.nodes.iter().map(|node| format!("{}={}", node.name, node.address));
     let members: Vec<String> = members.collect();
@@ -507,20 +511,21 @@ fn who_leaves_hands_on_what_it_keeps_for_a_node_that_is_down() {
     put_all(&cluster, 4, "default", "new");
     let before = layout(&cluster, 4);
     assert!(rows(&before, 3).iter().all(|row| row.contains(&"n1")));
-    let by_n5 = eventually("n5 to keep something for n1", || {
+    let by_n5 = eventually("n5 to store hints for n1", || {
         let all = ["n2", "n3", "n4", "n5"].map(|node| kept(&cluster, node, "n1"));
         let all_told: u64 = all.iter().copied().sum::<Option<u64>>()?;
         all[3].filter(|keys| *keys > 0 && all_told == KEYS as u64)
     });
     let leave = ["nodes", "remove", "n5", "--op-id", "leave", "--yes", "--no-wait"];
     exits(&run(cluster.kvctl_via(1, &leave)), 0);
-    // It is no member any more, so nobody tells of it: the others have to keep that much more.
-    eventually("the others to keep all of it for n1", || {
+    // n5 is no longer a member and is not listed, so the other nodes' hint counts must grow by its
+    // share.
+    eventually("the other nodes to store all hints for n1", || {
         let others = ["n2", "n3", "n4"].map(|node| kept(&cluster, node, "n1"));
         let now: u64 = others.into_iter().sum::<Option<u64>>()?;
         (now == KEYS as u64).then_some(())
     });
-    eprintln!("n5 has handed on {by_n5} keys that it kept for n1");
+    eprintln!("n5 transferred {by_n5} hints for n1");
 
     cluster.nodes[0].start();
     let wait = ["ops", "wait", "leave", "--timeout", "100s"];
@@ -533,7 +538,7 @@ fn who_leaves_hands_on_what_it_keeps_for_a_node_that_is_down() {
     for i in 0..KEYS {
         let located = json(&ok(cluster.kvctl(&["locate", &key(i), "-o", "json"])));
         let partition = located["data"]["partition"].as_u64().unwrap() as usize;
-        // Where nothing moved, only a hint brings it.
+        // In a partition that did not move, only a hint can deliver the value.
         unmoved += u32::from(before[partition] == after[partition]);
         eventually(&format!("n1 to have the newest {}", key(i)), || {
             let copy = cluster.copy(0, "n1", key(i).as_bytes());
@@ -541,6 +546,6 @@ fn who_leaves_hands_on_what_it_keeps_for_a_node_that_is_down() {
             newest.then_some(())
         });
     }
-    eprintln!("{unmoved} of {KEYS} keys are where they were");
-    assert!(unmoved > 0, "of 40 keys some are");
+    eprintln!("{unmoved} of {KEYS} keys did not move");
+    assert!(unmoved > 0, "some of the 40 keys must not have moved");
 }

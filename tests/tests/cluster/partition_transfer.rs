@@ -7,32 +7,33 @@ use tests::process::{Cluster, ok};
 use tests::topology::{change, layout, op, throttle, tune, wait_until_done};
 use tests::{eventually, random_bytes};
 
-/// A page ends once it holds so many bytes of values.
+/// The number of value bytes after which a transfer page ends.
 const PAGE: u64 = 2 * 1024 * 1024;
 
-/// All in one partition: six pages.
+/// The number of keys. They are all in one partition and fill six pages.
 const KEYS: usize = 60;
 const VALUE_BYTES: usize = 200_000;
 
-/// Bytes a second: a page, and a little more, takes over 4 s. How far a copy has come is stored every
-/// 2 s, so all pages but the newest are.
+/// The transfer rate in bytes per second, at which a full page takes over 4 s. Progress is
+/// persisted every 2 s, so all pages but the newest are recorded.
 const SLOWLY: u64 = PAGE / 4;
 
-/// Keys of one partition.
+/// Returns keys that all belong to one partition.
 fn keys_of(partition: u32, bits: u32) -> Vec<String> {
     let all = (0..).map(|i| format!("key-{i}"));
     let there = all.filter(|key| Token::of(key.as_bytes()).partition(bits) == partition);
     there.take(KEYS).collect()
 }
 
-/// Position of the only replica of a partition.
+/// Returns the index of the node that is a partition's only replica.
 fn owner(layout: &LayoutView, partition: u32) -> usize {
     let table = layout.tables.iter().find(|table| table.n == 1).unwrap();
     let name = &layout.members[table.slots[partition as usize] as usize].name;
     usize::from(name == "n2")
 }
 
-/// Bytes of this partition that its new replica has fetched, while it fetches.
+/// Returns the bytes of this partition that its new replica has fetched, or `None` if it is not
+/// being transferred.
 fn fetched(cluster: &Cluster, client: &Client, id: &str, partition: u32) -> Option<u64> {
     let op = op(cluster, client, id)?;
     let mut moving = op.pairs.iter().flat_map(|pair| &pair.moving);
@@ -43,7 +44,7 @@ fn fetched(cluster: &Cluster, client: &Client, id: &str, partition: u32) -> Opti
 
 #[test]
 fn a_copy_goes_on_at_the_page_where_either_side_was_killed() {
-    // Nothing but the transfer brings a copy.
+    // Anti-entropy is off, so only the transfer can copy data.
     let off = || vec![("KVD_REPAIR_EVERY", "off".to_owned())];
     let mut cluster = Cluster::start_with(2, |node| node.env = off());
     ok(cluster.kvctl(&["keyspaces", "create", "big", "--n", "1", "--r", "1", "--w", "1"]));
@@ -74,33 +75,34 @@ fn a_copy_goes_on_at_the_page_where_either_side_was_killed() {
     };
     let now = |cluster: &Cluster| {
         let client = cluster.client(receiver);
-        eventually("the copy to go on", || fetched(cluster, &client, &op.id, partition))
+        eventually("the transfer to resume", || fetched(cluster, &client, &op.id, partition))
     };
 
-    // Who fetches is killed: it knows of two pages at least, when it has had no time to fetch two.
+    // Kill the receiver. After its restart it reports at least two pages, before it could have
+    // fetched them again.
     let before = come(&cluster, 3);
     cluster.nodes[receiver].kill();
     cluster.nodes[receiver].start();
     let after = now(&cluster);
-    eprintln!("the receiver was killed at {before} bytes and goes on at {after}");
-    assert!(after >= 2 * PAGE, "of {before} bytes it knows of {after}");
+    eprintln!("the receiver was killed at {before} bytes and resumed at {after}");
+    assert!(after >= 2 * PAGE, "only {after} of {before} bytes of progress were persisted");
 
-    // Who gives is killed: what has come stays.
+    // Kill the source. The receiver keeps its progress.
     let before = come(&cluster, 4);
     cluster.nodes[source].kill();
     let meanwhile = now(&cluster);
     cluster.nodes[source].start();
     let after = now(&cluster);
-    eprintln!("the source was killed at {before} bytes, it goes on at {after}");
+    eprintln!("the source was killed at {before} bytes and the transfer resumed at {after}");
     assert!(before <= meanwhile && meanwhile <= after, "{before} {meanwhile} {after}");
 
     let client = cluster.client(receiver);
     let (mut last, all) = (after, (KEYS * VALUE_BYTES) as u64);
     throttle(&cluster, &client, 0);
-    eventually("the copy to be whole", || {
+    eventually("the transfer to complete", || {
         let Some(bytes) = fetched(&cluster, &client, &op.id, partition) else { return Some(()) };
-        assert!(bytes >= last, "it began again: {bytes} after {last}");
-        assert!(bytes < all + PAGE / 2, "a page came twice: {bytes} of {all}");
+        assert!(bytes >= last, "the transfer restarted: {bytes} after {last}");
+        assert!(bytes < all + PAGE / 2, "a page was transferred twice: {bytes} of {all}");
         last = bytes;
         None
     });

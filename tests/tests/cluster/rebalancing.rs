@@ -12,12 +12,12 @@ use tests::topology::{
 };
 use tests::{eventually, size};
 
-/// No request failed that a second try did not mend.
+/// Asserts that every request succeeded, possibly after a retry.
 fn all_answered(ended: &Ended) {
     for summary in [&ended.sloppy, &ended.strict] {
         for kind in ["get", "put", "delete"] {
             let counts = summary.of_kind(kind);
-            assert!(counts.ok > 20, "too few to say anything\n{summary}");
+            assert!(counts.ok > 20, "too few successful operations\n{summary}");
             assert_eq!(counts.failed + counts.indeterminate, 0, "{kind}s failed\n{summary}");
         }
     }
@@ -31,7 +31,7 @@ fn three_become_five_in_one_plan() {
     let changes = [a, b].map(|at| add(&scenario.cluster.nodes[at], "", 0));
     let op = change(&scenario.cluster, &client, changes.to_vec());
     let op = wait_until_done(&scenario.cluster, &client, &op.id);
-    assert_eq!(op.copies_total, 0, "an ended one tells no more: {op:#?}");
+    assert_eq!(op.copies_total, 0, "a finished operation reports no progress: {op:#?}");
     scenario.pass(200);
     all_answered(&scenario.end());
 }
@@ -40,8 +40,8 @@ fn three_become_five_in_one_plan() {
 fn five_become_three_and_who_leaves_exits() {
     let mut scenario = Scenario::start(5);
     let client = scenario.cluster.client(0);
-    // Clients go on asking both, and then the next one: not the two side by side, for it is one more
-    // try that has to mend it.
+    // Clients keep trying both nodes and then retry on the next one. The two must not be adjacent,
+    // because a single retry has to succeed.
     let changes = vec![remove("n3", false), remove("n5", false)];
     let op = change(&scenario.cluster, &client, changes);
     wait_until_done(&scenario.cluster, &client, &op.id);
@@ -64,7 +64,8 @@ fn a_dead_node_is_replaced() {
     let change_it = replace(&victim, &scenario.cluster.nodes[new], true);
     let op = change(&scenario.cluster, &client, vec![change_it]);
     wait_until_done(&scenario.cluster, &client, &op.id);
-    // Whoever comes back with the old directory is told, and does not stay.
+    // If the replaced node restarts with its old directory, it learns that it was removed and
+    // exits.
     let mut returned = scenario.cluster.forget("n3");
     returned.start();
     assert_eq!(returned.wait_for_end().code(), Some(0), "{}", returned.log());
@@ -73,7 +74,7 @@ fn a_dead_node_is_replaced() {
     all_answered(&scenario.end());
 }
 
-/// Who is replaced is drained: clients go on asking it, and the next one mends it.
+/// The replaced node is drained. Clients keep trying it, and their retry succeeds on the next node.
 #[test(long)]
 fn a_node_that_is_up_is_replaced_and_exits() {
     let mut scenario = Scenario::start(4);
@@ -103,8 +104,8 @@ fn quorums_are_tuned_under_load() {
     tuned_under_load(Scenario::start(3), &[(3, 1), (2, 2)]);
 }
 
-/// A put that waits for all replicas shows on one before it is on the others, so what a get of one
-/// replica returned a get of another may miss until the put is answered.
+/// A put that waits for all replicas reaches them at different times. Until it is acknowledged, a
+/// get from one replica may miss a value that a get from another returned.
 #[test(long)]
 fn gets_go_down_to_one_replica_and_back_under_load() {
     let scenario = Scenario::start_with(3, |options| Options { reads_few: true, ..options });
@@ -135,7 +136,8 @@ fn n_goes_from_three_to_five_and_back() {
     all_answered(&scenario.end());
 }
 
-/// Values and keys enough, and a rate so low, that moving them takes a while.
+/// Starts a scenario with enough data, and a low enough transfer rate, that rebalancing takes a
+/// while.
 fn slow(nodes: usize) -> Scenario {
     let scenario = Scenario::start_with(nodes, |options| Options {
         keys: size(160, 400),
@@ -148,22 +150,23 @@ fn slow(nodes: usize) -> Scenario {
     scenario
 }
 
-/// Bytes a second that a node fetches: a few hundred keys then take some ten seconds.
+/// Returns a per-node transfer rate, in bytes per second, at which a few hundred keys take about
+/// ten seconds.
 fn slow_rate() -> u64 {
     size(128, 256) * 1024
 }
 
-/// Kills and starts a node each time that so many copies of a hundred are there.
+/// Kills and restarts a node at 0%, 25%, 50%, 75% and 100% of an operation's progress.
 fn killed_at_every_stage(scenario: &mut Scenario, victim: &str, op: &str) {
     let at = scenario.cluster.nodes.iter().position(|node| node.name == victim).unwrap();
-    // Through one that stays.
+    // Poll through a node that stays up.
     let via = usize::from(at == 0);
     for percent in [0, 25, 50, 75, 100] {
         let client = scenario.cluster.client(via);
         wait_until_percent(&scenario.cluster, &client, op, percent);
         scenario.cluster.nodes[at].kill();
         scenario.pass(50);
-        // One that has left by then is told so, and does not come back.
+        // A node that has already left learns so at startup and exits.
         if !scenario.cluster.nodes[at].try_start() {
             break;
         }
@@ -183,8 +186,8 @@ fn a_joiner_is_killed_at_every_stage() {
     all_answered(&scenario.end());
 }
 
-/// Who was away while the others went on has a long list of copies it can fetch no more as it
-/// thought; that must not keep it from those it can.
+/// A joining node that was down during rebalancing has many transfers whose planned sources are
+/// outdated. They must not block the transfers that can proceed.
 #[test(long)]
 fn a_joiner_is_away_while_the_others_go_on() {
     let mut scenario = slow(3);
@@ -253,7 +256,8 @@ fn what_is_paused_stands_still_and_what_is_cancelled_goes_back() {
     all_answered(&scenario.end());
 }
 
-/// Nobody is told anything: it finds the others where they were, and they learn from it.
+/// Without any operator action, the node connects to its peers at their old addresses, and they
+/// learn its new one.
 #[test(long)]
 fn a_node_started_elsewhere_is_where_it_says() {
     let mut cluster = Cluster::start(3);
@@ -264,9 +268,9 @@ fn a_node_started_elsewhere_is_where_it_says() {
         members.into_iter().find(|member| member.name == "n2").map(|member| member.address)
     };
     for _ in 0..2 {
-        // It remembers where it was once it has served there.
+        // The node persists its address once it has served there.
         let before = cluster.nodes[1].address.clone();
-        eventually("n2 to be known", || (address(&cluster, 0)? == before).then_some(()));
+        eventually("n2's address to be known", || (address(&cluster, 0)? == before).then_some(()));
         cluster.wait_until_up(0, &["n1", "n2", "n3"]);
         assert_eq!(cluster.nodes[1].stop().code(), Some(0));
         cluster.nodes[1].address = free_address();
@@ -277,7 +281,7 @@ fn a_node_started_elsewhere_is_where_it_says() {
         }
         cluster.wait_until_up(0, &["n1", "n2", "n3"]);
     }
-    eventually("a cluster without a fault", || {
+    eventually("the cluster to be healthy", || {
         let checked = run(cluster.kvctl_via(0, &["check"]));
         checked.status.success().then_some(())
     });
@@ -354,14 +358,14 @@ fn of_two_plans_applied_at_once_none_is_silently_gone() {
                 let member = layout.members.iter().find(|member| member.name == name);
                 member.unwrap().weight
             };
-            // What was refused is not there, what was not is.
+            // Exactly the accepted plans have taken effect.
             (weight("n1") == round) == first.is_ok() && (weight("n4") == round) == second.is_ok()
         });
     }
     scenario.end();
 }
 
-/// Waits until two nodes have the same settled layout, and it is so.
+/// Waits until two nodes have the same settled layout and it satisfies `predicate`.
 fn one_layout_with(
     scenario: &Scenario,
     one: &Client,
@@ -373,7 +377,7 @@ fn one_layout_with(
         let view = scenario.cluster.block_on(async { client.admin().get_layout(ask).await });
         view.ok().map(|view| view.into_inner())
     };
-    eventually("one layout, with every change", || {
+    eventually("both nodes to agree on a layout with every change", || {
         let (ours, theirs) = (layout(one)?, layout(other)?);
         let none_open = |client: &Client| {
             let ask = GetClusterRequest::default();

@@ -15,7 +15,8 @@ use tests::topology::exits;
 use tests::{PATIENCE, eventually, one_of_three, random_bytes};
 use tonic::{Code, Status};
 
-/// A tree of files of many sizes, with names that are awkward in shells and tables.
+/// Creates a directory tree with files of many sizes, and with names that are awkward in shells and
+/// tables.
 fn make_tree(dir: &Path, files: usize) -> BTreeMap<String, Vec<u8>> {
     let mut tree = BTreeMap::new();
     for i in 0..files {
@@ -52,21 +53,21 @@ fn a_tree_loaded_through_one_node_is_read_through_another_while_the_third_is_dea
     let load = ["load", "--tree", dir];
     let mut cut_off = begin(cluster.kvctl_via(0, &[&load[..], &["--parallel", "1"]].concat()));
     let one_of_the_first = tree.keys().nth(2).unwrap();
-    eventually("the load to get on", || {
+    eventually("the load to make progress", || {
         run(cluster.kvctl_via(1, &["exists", one_of_the_first])).status.success().then_some(())
     });
     cut_off.kill().unwrap();
     cut_off.wait().unwrap();
     let again = run(cluster.kvctl_via(0, &load));
     assert!(again.status.success() && text(&again.stderr).contains(" unchanged"));
-    // Where it is kept already a dump changes nothing, however often it is loaded.
+    // Loading a dump into its own keyspace changes nothing, however often it is repeated.
     let dump = ok(cluster.kvctl_via(1, &["dump"]));
     for via in [0, 2] {
         ok(cluster.kvctl_via(via, &["load", "-"]).stdin(&dump));
     }
 
     cluster.nodes[1].kill();
-    // Through the third, at once: no waiting for anyone to notice.
+    // Read through the third node immediately, before the failure is detected.
     let back = tempfile::tempdir().unwrap();
     ok(cluster.kvctl_via(2, &["dump", "--tree", back.path().to_str().unwrap()]));
     for (name, value) in &tree {
@@ -74,7 +75,7 @@ fn a_tree_loaded_through_one_node_is_read_through_another_while_the_third_is_dea
         assert_eq!(hash(&read), hash(value), "{name}");
     }
 
-    // Overwrite some while it is away, so that it comes back behind.
+    // Overwrite some keys while n2 is down, so that it is stale when it returns.
     for name in tree.keys().take(20) {
         ok(cluster.kvctl_via(2, &["put", name]).stdin(b"changed while n2 was away"));
     }
@@ -86,13 +87,13 @@ fn a_tree_loaded_through_one_node_is_read_through_another_while_the_third_is_dea
             GetRequest { key: name.clone().into_bytes().into(), r: Some(3), ..Default::default() };
         cluster.block_on(async { client.kv().get(request).await })
     };
-    // That n2 is up n3 may have heard from n1 before it is linked to n2 itself.
+    // n3 may learn from n1 that n2 is up before it has its own connection to n2.
     eventually("n3 to reach n2", || get_of_all(tree.keys().next()?).ok());
     for name in tree.keys() {
         assert_eq!(get_of_all(name).unwrap().into_inner().siblings.len(), 1, "{name}");
     }
     for name in tree.keys().take(25) {
-        eventually("a get to have repaired n2", || {
+        eventually("read repair to update n2", || {
             let [one, two] = ["n1", "n2"].map(|on| cluster.copy(2, on, name.as_bytes()));
             (two.present && one.digest == two.digest).then_some(())
         });
@@ -121,7 +122,7 @@ fn two_puts_with_one_context_are_two_siblings_on_every_node() {
     let get = run(cluster.kvctl_via(2, &["get", "cart"]));
     assert_eq!((get.status.code(), get.stdout.len()), (Some(4), 0), "{}", text(&get.stderr));
 
-    // The joined context resolves both.
+    // The merged context resolves both siblings.
     let joined = ok(cluster.kvctl_via(
         2,
         &[
@@ -146,7 +147,7 @@ fn two_puts_with_one_context_are_two_siblings_on_every_node() {
     live(1);
     assert_eq!(ok(cluster.kvctl_via(0, &["get", "cart"])), b"both");
 
-    // The context of one of two deletes that one.
+    // A delete with the context of one sibling removes only that sibling.
     ok(cluster.kvctl_via(1, &["put", "cart", "other", "--blind"]));
     live(2);
     let json = ok(cluster.kvctl(&["get", "cart", "-o", "json"]));
@@ -203,7 +204,7 @@ fn with_two_of_three_dead_a_quorum_is_refused_in_words_and_in_time() {
     cluster.nodes[1].kill();
     cluster.nodes[2].kill();
     for args in [&["get", "-k", "strict", "k"][..], &["put", "-k", "strict", "k", "w", "--blind"]] {
-        one_of_three("an answer in time", || {
+        one_of_three("an error before the timeout", || {
             let started = Instant::now();
             let failed = run(cluster.kvctl_via(0, &[args, &["--timeout", "5s"]].concat()));
             let (error, took) = (text(&failed.stderr), started.elapsed());
@@ -231,7 +232,7 @@ fn with_two_of_three_dead_a_quorum_is_refused_in_words_and_in_time() {
     let status = cluster.block_on(async { client.kv().put(request).await }).unwrap_err();
     let error = detail(&status).unwrap();
     assert_eq!((error.code(), error.outcome()), (ErrorCode::QuorumUnmet, Outcome::NotApplied));
-    // In words that fit into headers, whatever the key.
+    // The error details fit in the response headers even for the longest key.
     let request = PutRequest {
         keyspace: "strict".into(),
         key: vec![0; proto::KEY_BYTES_MAX].into(),
@@ -240,7 +241,7 @@ fn with_two_of_three_dead_a_quorum_is_refused_in_words_and_in_time() {
     let status = cluster.block_on(async { client.kv().put(request).await }).unwrap_err();
     assert_eq!(detail(&status).map(|it| it.needed), Some(2), "{status:?}");
 
-    // What there is, or all or nothing.
+    // A scan returns partial results, unless it requires complete ones.
     let scan = |require_complete| {
         let request =
             ScanRequest { keyspace: "strict".into(), require_complete, ..Default::default() };
@@ -313,7 +314,8 @@ fn all_killed_at_once_lose_nothing_that_was_acknowledged() {
         let value = ok(cluster.kvctl_via((i + 1) % 3, &["get", &format!("k{i}"), "--r", "3"]));
         assert_eq!(value, format!("v{i}").as_bytes());
     }
-    // Another life coordinates under another actor, and still supersedes what it reads.
+    // A new incarnation coordinates under a new actor, and still supersedes the values that it
+    // reads.
     ok(cluster.kvctl_via(0, &["put", "k0", "after"]));
     assert_eq!(ok(cluster.kvctl_via(1, &["get", "k0"])), b"after");
 }
@@ -340,7 +342,7 @@ fn a_node_that_is_not_a_replica_forwards_puts_and_coordinates_gets() {
         ok(cluster.kvctl_via(i % 5, &["put", key, &format!("v{i}")]));
         assert_eq!(ok(cluster.kvctl_via((i + 2) % 5, &["get", key])), format!("v{i}").as_bytes());
     }
-    // Copies are on the three nodes that locate names, and on no other.
+    // Copies are stored on exactly the three nodes that `locate` reports.
     let located = ok(cluster.kvctl(&["locate", &keys[0], "-o", "json"]));
     let located: serde_json::Value = serde_json::from_slice(&located).unwrap();
     let homes: Vec<String> = located["data"]["preference"]
@@ -352,12 +354,12 @@ fn a_node_that_is_not_a_replica_forwards_puts_and_coordinates_gets() {
         .collect();
     assert_eq!(homes.len(), 3, "{located}");
     for on in ["n1", "n2", "n3", "n4", "n5"] {
-        eventually("copies where they belong", || {
+        eventually("the copies to be on the primary replicas", || {
             let present = cluster.copy(0, on, keys[0].as_bytes()).present;
             (present == homes.iter().any(|home| home == on)).then_some(())
         });
     }
-    // Any one node dead: every key is still read and written through every other.
+    // With one node down, every key can still be read and written through any other node.
     cluster.nodes[4].kill();
     for (i, key) in keys.iter().enumerate() {
         ok(cluster.kvctl_via(i % 4, &["put", key, "again"]));
@@ -407,16 +409,16 @@ fn malformed_requests_get_a_typed_error_and_store_nothing() {
     let status = cluster.block_on(async { client.kv().scan(scan).await }).unwrap_err();
     assert_eq!(detail(&status).unwrap().code(), ErrorCode::ArgumentInvalid);
 
-    // Random bytes on the port: the connection is closed, the node stays.
+    // Random bytes on the port close the connection but do not crash the node.
     for _ in 0..20 {
         let mut raw = std::net::TcpStream::connect(&cluster.nodes[0].address).unwrap();
         raw.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
-        let _ = raw.write_all(&random_bytes(2000)); // it may close before all is sent
+        let _ = raw.write_all(&random_bytes(2000)); // the node may close the connection first
         let _ = raw.read(&mut [0; 100]);
     }
     assert!(cluster.nodes[0].has_ended().is_none(), "{}", cluster.nodes[0].log());
     let keys = ok(cluster.kvctl(&["dump", "--hash"]));
-    assert_eq!(text(&keys).lines().count(), 1, "only what was put: {}", text(&keys));
+    assert_eq!(text(&keys).lines().count(), 1, "only the valid put must be stored: {}", text(&keys));
 }
 
 #[test]
@@ -427,7 +429,7 @@ fn a_node_of_another_cluster_at_a_members_address_is_refused_with_the_reason() {
     theirs.nodes[0].stop();
     theirs.nodes[0].address.clone_from(&ours.nodes[1].address);
     theirs.nodes[0].start();
-    eventually("n1 to say who answers at n2's address", || {
+    eventually("n1 to report the foreign node at n2's address", || {
         let shown = ok(ours.kvctl_via(0, &["nodes", "show", "n2"]));
         text(&shown).contains("another cluster").then_some(())
     });
@@ -456,7 +458,7 @@ fn keyspaces_made_on_two_nodes_at_once_are_both_known_everywhere() {
                 .then_some(())
         });
     }
-    eventually("one layout", || {
+    eventually("all nodes to agree on the layout", || {
         let status = text(&ok(cluster.kvctl(&["status"])));
         status.contains("agreed by 3 of 3").then_some(())
     });
@@ -477,7 +479,7 @@ fn a_blank_node_says_so_and_a_member_cannot_be_made_a_member_again() {
     let init = cluster.kvctl(&["cluster", "init", "--name", "x", "--yes"]).args_of(&members);
     let refused = run(init);
     assert_eq!(refused.status.code(), Some(4), "{}", text(&refused.stderr));
-    // Nothing was changed: the blank one is blank still.
+    // The failed command changed nothing, so the node is still blank.
     assert_eq!(run(cluster.kvctl(&["get", "k"])).status.code(), Some(8));
 }
 
@@ -497,17 +499,17 @@ fn health_tells_whether_clients_are_served_and_who_watches_hears_of_every_change
     });
     let mut is_now = |cluster: &Cluster, expected: ServingStatus| {
         for watch in &mut watches {
-            let next = cluster.block_on(watch.message()).unwrap().expect("it is watched");
+            let next = cluster.block_on(watch.message()).unwrap().expect("the watch is still open");
             assert_eq!(next.status(), expected);
         }
-        // Operators are served all the while.
+        // The admin service is always serving.
         for (service, expected) in [("", expected), ("kvd.v1.Admin", Serving)] {
             let mut health = health.clone();
             let reply = cluster.block_on(health.check(ask(service))).unwrap().into_inner();
             assert_eq!(reply.status(), expected, "{service:?}");
         }
     };
-    is_now(&cluster, NotServing); // it is blank
+    is_now(&cluster, NotServing); // the node has no cluster yet
     let mut cluster = cluster.init();
     is_now(&cluster, Serving);
     ok(cluster.kvctl_via(1, &["nodes", "drain", "n1", "--yes"]));
@@ -516,15 +518,15 @@ fn health_tells_whether_clients_are_served_and_who_watches_hears_of_every_change
     is_now(&cluster, Serving);
     cluster.nodes[0].signal(Signal::TERM);
     for watch in &mut watches {
-        let last = cluster.block_on(watch.message()).unwrap().expect("it is watched");
+        let last = cluster.block_on(watch.message()).unwrap().expect("the watch is still open");
         assert_eq!(last.status(), NotServing);
-        // Nor does it hold up the end.
+        // An open watch does not delay the shutdown.
         assert!(cluster.block_on(watch.message()).unwrap().is_none());
     }
     assert!(cluster.nodes[0].wait_for_end().success());
 }
 
-/// The services that a version of the reflection service lists.
+/// Lists the services that one version of the reflection service reports.
 macro_rules! services {
     ($version:ident, $channel:expr) => {{
         use tonic_reflection::pb::$version::server_reflection_client::ServerReflectionClient;
@@ -538,7 +540,7 @@ macro_rules! services {
         let replies = client.server_reflection_info(tokio_stream::iter([ask])).await.unwrap();
         let reply = replies.into_inner().message().await.unwrap().unwrap();
         let Some(MessageResponse::ListServicesResponse(list)) = reply.message_response else {
-            panic!("no list")
+            panic!("expected a list of services")
         };
         list.service.into_iter().map(|service| service.name).collect::<Vec<String>>()
     }};
@@ -580,11 +582,11 @@ fn many_large_values_read_at_once_break_no_link() {
         for i in 0..4 {
             client.kv().put(put(i)).await.unwrap();
         }
-        // More at once than one message between nodes may hold.
+        // Request more data concurrently than fits in one peer message.
         let gets: Vec<_> = (0..80)
             .map(|i| {
                 let (mut kv, request) = (client.kv(), get(i));
-                // On a machine that does much else a peer may be late, or too many answers wait.
+                // On a busy machine a peer may respond late, or too many responses may be queued.
                 let is_busy = |status: &Status| {
                     status.code() == Code::ResourceExhausted
                         || status.message().contains("silent for")
@@ -603,11 +605,11 @@ fn many_large_values_read_at_once_break_no_link() {
             })
             .collect();
         for get in gets {
-            let reply = get.await.unwrap().expect("an answer in time");
+            let reply = get.await.unwrap().expect("the get timed out");
             assert_eq!(reply.siblings[0].value.len(), 4 << 20);
         }
     });
-    // A peer that is busy with all that may be late to answer; nothing else may have broken a link.
+    // A busy peer may miss heartbeats, but no connection may fail for any other reason.
     let log = cluster.nodes[0].log();
     let is_broken = |line: &&str| line.contains(" broke") && !line.contains("silent for");
     let broken: Vec<&str> = log.lines().filter(is_broken).collect();
@@ -676,7 +678,7 @@ fn a_node_that_was_paused_lists_nothing_that_was_overwritten_meanwhile() {
     }
     assert_eq!(listed.len(), KEYS);
     let is_old = |item: &&ScanItem| item.siblings.iter().any(|sibling| sibling.value[0] != b'n');
-    assert_eq!(listed.iter().filter(is_old).count(), 0, "old values are listed");
+    assert_eq!(listed.iter().filter(is_old).count(), 0, "the list contains stale values");
 }
 
 #[test]
@@ -701,13 +703,13 @@ fn nodes_that_all_came_back_at_other_addresses_are_told_of_each_other() {
         node.start();
     }
     exits(&run(cluster.kvctl_via(0, &["get", "kept"])), 5);
-    // One node is told where the others are, and where it is itself they hear from it.
+    // Give one node the new addresses of the others. They learn its address when it connects.
     for node in &cluster.nodes[1..] {
         let set = ["nodes", "set", &node.name, "--address", &node.address, "--yes"];
         ok(cluster.kvctl_via(0, &set));
     }
     (0..3).for_each(|via| cluster.wait_until_up(via, &["n1", "n2", "n3"]));
-    eventually("all to know where n1 is", || {
+    eventually("all nodes to know n1's address", || {
         let known = |via| text(&ok(cluster.kvctl_via(via, &["nodes", "list"])));
         (0..3).all(|via| known(via).contains(&cluster.nodes[0].address)).then_some(())
     });

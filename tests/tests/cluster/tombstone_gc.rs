@@ -4,8 +4,8 @@ use serde_json::Value;
 use tests::eventually;
 use tests::process::{Cluster, ok, run};
 
-/// Nodes that look for tombstones every second and, so that a test need not wait for minutes, take
-/// those away that all have held for one.
+/// Starts nodes that scan for tombstones every second and collect them after a grace period of one
+/// second, so that tests need not wait for minutes.
 fn start(nodes: usize, repair_every: &str) -> Cluster {
     Cluster::start_with(nodes, |node| {
         node.env =
@@ -13,7 +13,7 @@ fn start(nodes: usize, repair_every: &str) -> Cluster {
     })
 }
 
-/// `kvctl gc status`, all nodes.
+/// Returns the `kvctl gc status` entry of every node.
 fn gc_status(cluster: &Cluster) -> Vec<Value> {
     let status = run(cluster.kvctl(&["gc", "status", "-o", "json"]));
     let status: Value = serde_json::from_slice(&status.stdout).unwrap();
@@ -24,14 +24,15 @@ fn number(of: &Value, name: &str) -> u64 {
     of[name].as_str().unwrap().parse().unwrap()
 }
 
-/// Has every node look until some of them walked twice more, from beginning to end.
+/// Triggers two more collection passes on every node, waits for them to finish, and returns the
+/// status.
 fn two_walks(cluster: &Cluster) -> Vec<Value> {
     let ended =
         |status: &[Value]| status.iter().map(|it| it["ended_at"].clone()).collect::<Vec<_>>();
     let mut last = ended(&gc_status(cluster));
     for _ in 0..2 {
         ok(cluster.kvctl(&["gc", "run"]));
-        last = eventually("every node to walk", || {
+        last = eventually("every node to finish a collection pass", || {
             let now = ended(&gc_status(cluster));
             now.iter().zip(&last).all(|(now, last)| now != last).then_some(now)
         });
@@ -39,12 +40,12 @@ fn two_walks(cluster: &Cluster) -> Vec<Value> {
     gc_status(cluster)
 }
 
-/// Waits until no node holds anything of these keys.
+/// Waits until no node has any record of these keys.
 fn all_reaped(cluster: &Cluster, keys: &[String]) {
     let nodes: Vec<String> = (1..=cluster.nodes.len()).map(|i| format!("n{i}")).collect();
     let held =
         |key: &String| nodes.iter().any(|node| cluster.copy(0, node, key.as_bytes()).present);
-    eventually("every tombstone to go", || {
+    eventually("every tombstone to be collected", || {
         ok(cluster.kvctl(&["gc", "run"]));
         (!keys.iter().any(held)).then_some(())
     });
@@ -66,7 +67,7 @@ fn tombstones_go_on_every_node_and_comparing_does_not_bring_them_back() {
     }
     all_reaped(&cluster, &keys);
     let reaped: u64 = gc_status(&cluster).iter().map(|node| number(node, "reaped")).sum();
-    assert_eq!(reaped, 30, "each key is seen to by one node");
+    assert_eq!(reaped, 30, "each key must be collected by exactly one node");
 
     let rounds = || {
         let status = run(cluster.kvctl(&["repair", "status", "-o", "json"]));
@@ -78,17 +79,17 @@ fn tombstones_go_on_every_node_and_comparing_does_not_bring_them_back() {
         (pairs.iter().map(|pair| number(pair, "rounds")).min().unwrap(), sum("repaired"))
     };
     let (before, _) = rounds();
-    let (before, repaired) = eventually("a round of all pairs", || {
+    let (before, repaired) = eventually("every pair to complete a round", || {
         let now = rounds();
         (now.0 >= before + 2).then_some(now)
     });
-    let after = eventually("two more", || {
+    let after = eventually("two more rounds", || {
         let (now, repaired) = rounds();
         (now >= before + 2).then_some(repaired)
     });
     assert_eq!(after, repaired, "nothing is left to repair");
     for key in &keys {
-        assert!(!cluster.copy(0, "n2", key.as_bytes()).present, "{key} came back");
+        assert!(!cluster.copy(0, "n2", key.as_bytes()).present, "{key} was resurrected");
     }
 }
 
@@ -100,7 +101,7 @@ fn a_node_that_was_away_never_brings_a_deleted_key_back() {
         ok(cluster.kvctl(&["put", key, "v", "--w", "3"]));
     }
     cluster.nodes[2].kill();
-    eventually("n3 to be passed over", || {
+    eventually("a put to succeed without n3", || {
         run(cluster.kvctl(&["put", "probe", "v", "--blind", "--w", "2"]))
             .status
             .success()
@@ -112,8 +113,8 @@ fn a_node_that_was_away_never_brings_a_deleted_key_back() {
     let away = two_walks_of_two(&cluster);
     assert!(away.iter().all(|error| error.contains("waits for n3")), "{away:?}");
 
-    // Back with the old values, and nobody has what it missed: what a hint would do, only comparing
-    // can.
+    // n3 returns with the old values. Its hints are dropped, so only anti-entropy can deliver the
+    // deletes.
     for holder in ["n1", "n2"] {
         ok(cluster.kvctl(&["hints", "drop", "--for", "n3", "--node", holder, "--yes"]));
     }
@@ -133,12 +134,13 @@ fn a_node_that_was_away_never_brings_a_deleted_key_back() {
     }
 }
 
-/// What n1 and n2 say after walking once more while n3 is away.
+/// Triggers a collection pass on n1 and n2 while n3 is down, and returns the errors that they
+/// report.
 fn two_walks_of_two(cluster: &Cluster) -> Vec<String> {
     ["n1", "n2"]
         .map(|name| {
             run(cluster.kvctl(&["gc", "run", "--node", name]));
-            eventually("a walk that waits", || {
+            eventually("the collection pass to be blocked", || {
                 let status = run(cluster.kvctl(&["gc", "status", "--node", name, "-o", "json"]));
                 let status: Value = serde_json::from_slice(&status.stdout).ok()?;
                 status["data"][0]["error"].as_str().map(str::to_owned)
@@ -160,7 +162,7 @@ fn a_hint_older_than_the_delete_keeps_the_tombstone() {
     let name = format!("n{}", home + 1);
     cluster.nodes[home].kill();
     let via = |args: &[&str]| run(cluster.kvctl_via(other, args));
-    eventually("a fallback to keep the value", || {
+    eventually("a fallback to store the value", || {
         via(&["put", "k", "old", "--blind"]);
         let hints = via(&["hints", "list", "-o", "json"]);
         let hints: Value = serde_json::from_slice(&hints.stdout).ok()?;
@@ -171,8 +173,8 @@ fn a_hint_older_than_the_delete_keeps_the_tombstone() {
     for at in 0..4 {
         cluster.wait_until_up(at, &["n1", "n2", "n3", "n4"]);
     }
-    // Every home is given the delete, and the fallback still has the value.
-    eventually("a delete on every home", || {
+    // Every primary replica gets the delete, while the fallback still has the value.
+    eventually("the delete to reach every primary replica", || {
         let delete = run(cluster.kvctl_via(other, &["delete", "k", "--w", "3"]));
         delete.status.success().then_some(())
     });
@@ -184,7 +186,7 @@ fn a_hint_older_than_the_delete_keeps_the_tombstone() {
     ok(cluster.kvctl(&["hints", "resume"]));
     all_reaped(&cluster, &["k".to_owned()]);
     for node in ["n1", "n2", "n3", "n4"] {
-        assert!(!cluster.copy(0, node, b"k").present, "the value came back on {node}");
+        assert!(!cluster.copy(0, node, b"k").present, "the value was resurrected on {node}");
     }
     assert_eq!(run(cluster.kvctl(&["get", "k", "--r", "3"])).status.code(), Some(3));
 }

@@ -1,5 +1,6 @@
-//! Mixed clusters. `KVD_OLD` names the `kvd` of a release, which `.ci/release` builds, and `KVD_OLD_LEVEL` its
-//! protocol level (default 2). Without them, `--protocol-level-max` stands in for an older build.
+//! Mixed-version clusters. `KVD_OLD` is the path of a released `kvd`, which `.ci/release` builds,
+//! and `KVD_OLD_LEVEL` is its protocol level (default 2). Without them, `--protocol-level-max`
+//! simulates an older build.
 
 use prost::Message;
 use prost_types::field_descriptor_proto::{Label, Type};
@@ -17,7 +18,7 @@ use tests::requirements::{Requirement, Unmet, old_release};
 use tests::topology::{exits, json};
 use tests::{check, eventually};
 
-/// Level 1 has neither counters nor TTLs.
+/// An earlier release at protocol level 2 or above. Level 1 has neither counters nor TTLs.
 const LEVEL_2: Requirement = Requirement {
     name: "a release with counters",
     probe: || {
@@ -25,15 +26,15 @@ const LEVEL_2: Requirement = Requirement {
     },
 };
 
-/// The protocol level of the release in `KVD_OLD`.
+/// Returns the protocol level of the release in `KVD_OLD`.
 fn released_level() -> u64 {
     std::env::var("KVD_OLD_LEVEL").map_or(2, |level| level.parse().unwrap())
 }
 
-/// Three nodes, each of one release or the other.
+/// A cluster of three nodes, each of which runs the old or the new release.
 struct Mixed {
     dir: tempfile::TempDir,
-    /// Where they are. What runs there is in `running`.
+    /// The nodes' names, addresses and directories. Their processes are in `running`.
     nodes: Vec<Node>,
     running: Vec<Child>,
 }
@@ -41,7 +42,7 @@ struct Mixed {
 impl Drop for Mixed {
     fn drop(&mut self) {
         for child in &mut self.running {
-            let _ = child.kill(); // it may have ended
+            let _ = child.kill(); // the process may already have exited
             let _ = child.wait();
         }
         if std::thread::panicking() {
@@ -51,7 +52,8 @@ impl Drop for Mixed {
 }
 
 impl Mixed {
-    /// Each by its binary, and made a cluster by the one at `first`.
+    /// Starts each node with its binary, and initializes the cluster through the node at index
+    /// `first`.
     fn start(binaries: [&Path; 3], first: usize) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let nodes: Vec<Node> =
@@ -72,7 +74,7 @@ impl Mixed {
         Kvctl::new(self.dir.path(), &all.join(","), args)
     }
 
-    /// As on SIGTERM.
+    /// Stops a node with SIGTERM and returns its exit status.
     fn stop(&mut self, at: usize) -> ExitStatus {
         let child = &mut self.running[at];
         let pid = rustix::process::Pid::from_child(child);
@@ -80,7 +82,7 @@ impl Mixed {
         eventually("the node to stop", || child.try_wait().unwrap())
     }
 
-    /// The steps of docs/operating.md, with another binary.
+    /// Restarts a node with another binary, following the steps in docs/operating.md.
     fn restart(&mut self, at: usize, kvd: &Path) {
         let name = self.nodes[at].name.clone();
         let safe = format!("safe-to-stop:{name}");
@@ -115,7 +117,7 @@ fn nodes_are_upgraded_one_by_one_and_no_request_fails() {
         let load = Load::start(&mixed.nodes, options);
         let more = |count| {
             let enough = load.begun() + count;
-            eventually("the load to go on", || (load.begun() >= enough).then_some(()));
+            eventually("the load to make progress", || (load.begun() >= enough).then_some(()));
         };
         more(200);
         for at in order {
@@ -135,7 +137,7 @@ fn nodes_are_upgraded_one_by_one_and_no_request_fails() {
         eventually("the new protocol level to be active", activated);
         assert!(mixed.stop(2).success());
         mixed.running[2] = spawn(&old, &mixed.nodes[2]);
-        let refused = eventually("the old one to end", || mixed.running[2].try_wait().unwrap());
+        let refused = eventually("the old release to exit", || mixed.running[2].try_wait().unwrap());
         assert_eq!(refused.code(), Some(1));
         assert!(mixed.nodes[2].log().contains("has format"), "{}", mixed.nodes[2].log());
     }
@@ -159,11 +161,11 @@ fn nodes_of_both_releases_make_a_cluster_whichever_is_asked() {
 
 const NEWEST: u64 = proto::build::PROTOCOL_LEVEL as u64;
 
-/// What a node runs.
+/// The build that a node runs.
 #[derive(Clone, Copy)]
 enum Build<'a> {
     Current,
-    /// This build, held at a lower level.
+    /// This build, capped at a lower protocol level.
     Held(u64),
     Released(&'a Path),
 }
@@ -211,7 +213,7 @@ fn cluster_level(cluster: &Cluster, via: usize) -> Option<u64> {
 }
 
 fn wait_for_activation(cluster: &Cluster, via: usize) {
-    eventually("activation", || (cluster_level(cluster, via) == Some(NEWEST)).then_some(()));
+    eventually("the protocol level to be activated", || (cluster_level(cluster, via) == Some(NEWEST)).then_some(()));
 }
 
 fn wait_for_member_levels(cluster: &Cluster, via: usize, expected: &[u64]) {
@@ -242,7 +244,7 @@ fn upgrade_with_rollbacks(older: Build<'_>) {
     ok(cluster.kvctl(&["put", "session", "v", "--ttl", "1h"]));
     (0..3).for_each(|via| drop(ok(cluster.kvctl_via(via, &["incr", "n", "-k", "counts"]))));
 
-    // A node that was rolled back holds the cluster back again, also while it is down.
+    // A node that was rolled back blocks activation again, even while it is down.
     older.restart(&mut cluster.nodes[0]);
     wait_for_member_levels(&cluster, 2, &[old, old, NEWEST]);
     cluster.wait_until_up(0, &all);
@@ -295,7 +297,7 @@ fn upgrade_with_rollbacks(older: Build<'_>) {
     cluster.nodes[..2].iter_mut().for_each(Node::kill);
     Build::Current.install(&mut cluster.nodes[2]);
     cluster.nodes[2].start();
-    assert_eq!(cluster_level(&cluster, 2), Some(NEWEST), "without help from a peer");
+    assert_eq!(cluster_level(&cluster, 2), Some(NEWEST), "the level must be persisted locally");
     wait_for_member_levels(&cluster, 2, &[NEWEST; 3]);
 }
 
@@ -355,7 +357,7 @@ fn new_clusters_and_joining_nodes_start_at_the_newest_level() {
     ok(cluster.kvctl_via(0, &["nodes", "add", &n4, "--yes"]));
     assert_eq!(cluster_level(&cluster, 3), Some(NEWEST));
     for node in &cluster.nodes {
-        assert!(!node.log().contains("activated protocol level"), "{} was late", node.name);
+        assert!(!node.log().contains("activated protocol level"), "{} did not start at the newest level", node.name);
     }
     wait_for_member_levels(&cluster, 0, &[NEWEST; 4]);
     let wide = text(&ok(cluster.kvctl(&["nodes", "list", "-o", "wide"])));
@@ -367,7 +369,7 @@ fn removing_the_last_older_member_activates_the_level() {
     let mut cluster = Cluster::blank(3);
     let n4 = Build::Held(2).start_blank(&mut cluster, "n4");
     let mut cluster = cluster.init();
-    assert_eq!(cluster_level(&cluster, 0), Some(2), "{n4} is held");
+    assert_eq!(cluster_level(&cluster, 0), Some(2), "{n4} is capped at level 2");
     cluster.nodes[3].kill();
     cluster.wait_until_up(0, &["n1", "n2", "n3"]);
     ok(cluster.kvctl(&["nodes", "remove", "n4", "--dead", "--force=data-loss", "--yes"]));
@@ -401,7 +403,7 @@ fn upgrade_counters_touches_and_contexts(older: Build<'_>) {
     };
     let converges = |cluster: &Cluster, key, sum| {
         for via in 0..3 {
-            eventually("the sum", || (add(cluster, via, key, "0") == sum).then_some(()));
+            eventually("the counter to converge", || (add(cluster, via, key, "0") == sum).then_some(()));
         }
     };
     ok(cluster.kvctl(&["keyspaces", "create", "counts", "--mode=linearizable", "--ttl=1h"]));
@@ -464,7 +466,7 @@ fn upgrade_counters_touches_and_contexts(older: Build<'_>) {
         assert!(stage < 3 || put.header("kvd-context").len() < 512, "{put:?}");
     }
 
-    // The parts of a counter look like a conflict until an add converts them.
+    // The shards of a counter look like a conflict until an increment converts them.
     exits(&run(cluster.kvctl(&["get", "idle"])), 4);
     exits(&run(cluster.kvctl(&["resolve", "idle", "--pick", "newest"])), 4);
     converges(&cluster, "idle", 30);
@@ -503,8 +505,8 @@ fn unpack(from: &Path, to: &Path) {
     }
 }
 
-/// The node that wrote the sample was killed: `flushed` keys are in its database, `logged` keys only in
-/// its log.
+/// The node that wrote the sample was killed: `flushed` keys are in its database, and `logged` keys
+/// only in its WAL.
 #[test]
 fn every_kind_of_key_written_at_level_2_can_be_read_and_updated() {
     let sample = tests::sources::root().join("kvd/tests/released/keyspaces");
@@ -537,7 +539,7 @@ fn every_kind_of_key_written_at_level_2_can_be_read_and_updated() {
     }
 }
 
-// === the contract ===
+// === wire compatibility ===
 
 #[test]
 fn all_that_was_released_of_the_contract_is_still_there() {
@@ -565,16 +567,18 @@ fn all_that_was_released_of_the_contract_is_still_there() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/upgrade/contract.txt");
     let released = fs::read_to_string(path).unwrap();
     assert!(released.lines().count() > 800);
-    // A number that is reserved means nothing any more, and never anything else.
+    // A removed field is acceptable if its number is reserved, because the number can never be
+    // reused.
     let is_reserved = |line: &str| {
         line.rsplit_once(' ').is_some_and(|(number, _)| now.contains(&format!("{number} reserved")))
     };
     let missing = released.lines().filter(|line| !now.contains(*line) && !is_reserved(line));
     let missing: Vec<&str> = missing.collect();
-    assert!(missing.is_empty(), "clients and nodes of the last release know these: {missing:#?}");
+    assert!(missing.is_empty(), "released protobuf definitions are missing: {missing:#?}");
 }
 
-/// `GetRequest 2 bytes`: what a field means on the wire. Its name means nothing there.
+/// Collects the wire signature of each field of a message, such as `GetRequest 2 bytes`. Field
+/// names are omitted because they are not part of the wire format.
 fn fields(found: &mut BTreeSet<String>, within: &str, message: &DescriptorProto) {
     let name = format!("{within}{}", message.name());
     for field in &message.field {

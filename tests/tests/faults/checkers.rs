@@ -1,7 +1,9 @@
-//! The checkers against a model of a right store, and against the same model with one thing wrong.
+//! Tests the checkers against a model of a correct store, and against the same model with one
+//! injected bug.
 //!
-//! The model: one key on three replicas that hold dotted sets, quorums of two, messages that are
-//! late or lost, nodes that go silent, writes that are tried twice. A seed decides all of it.
+//! The model has one key on three replicas that store dotted version sets, with quorums of two.
+//! Messages are delayed or lost, nodes stop responding, and writes are retried. A seed determines
+//! the whole run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use tests::check::{self, c4};
@@ -13,47 +15,47 @@ const QUORUM: usize = 2;
 const SESSIONS: usize = 4;
 const STEPS: usize = 250;
 
-/// Histories of the right store that all have to be found sound.
+/// The number of histories of the correct store, all of which must pass.
 const RIGHT_RUNS: u64 = 1_000;
-/// Histories with a fault.
+/// The number of histories to generate for each fault.
 const FAULTY_RUNS: u64 = 200;
 
-/// What is wrong with the store.
+/// A bug injected into the model store.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Fault {
-    /// Nothing.
+    /// The store is correct.
     None,
-    /// An acknowledged put is stored nowhere.
+    /// A put is acknowledged but never stored.
     AcknowledgesWithoutStoring,
-    /// Of two concurrent values a merge keeps one.
+    /// A merge keeps only one of two concurrent values.
     MergeDropsASibling,
-    /// The reply to a put gives a context that covers what others had stored on that replica.
+    /// A put returns a context that also covers other clients' values on that replica.
     ContextCoversStrangers,
-    /// A put removes all that its coordinator holds, covered or not.
+    /// A put removes every value on its coordinator, whether covered or not.
     PutReplacesAll,
-    /// A read asks one replica.
+    /// A read queries only one replica.
     ReadAsksOne,
-    /// A strict read answers before replicas are level.
+    /// A strict read responds before read repair has completed.
     ReadSkipsRepair,
-    /// A read returns a value that nobody put.
+    /// A read returns a value that was never written.
     ReadInvents,
-    /// A put that was refused is stored.
+    /// A rejected put is stored anyway.
     RefusedPutIsStored,
-    /// A put that timed out is said to have failed.
+    /// A put that timed out is reported as a definite failure.
     TimeoutIsCalledFailure,
-    /// A replica forgets a key that is deleted, while others still hold values of it.
+    /// A replica collects a tombstone while other replicas still have values of the key.
     TombstoneIsReapedEarly,
-    /// A replica loses its copy and its count with it, and names writes as others were named.
+    /// A replica loses its copy and its counter, and then reuses dots.
     DotsAreMintedTwice,
 }
 
 type Clock = BTreeSet<Dot>;
 
-/// A replica's copy. Nothing is summed up: the clock is the set of all dots that were seen.
+/// A replica's copy of the key. The clock is uncompressed: it is the set of all dots seen.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 struct Object {
     clock: Clock,
-    /// Tombstones are `None`.
+    /// The siblings by dot. A tombstone is `None`.
     siblings: BTreeMap<Dot, Option<String>>,
 }
 
@@ -69,7 +71,7 @@ impl Object {
         self.clock.extend(&other.clock);
     }
 
-    /// Of a write that is stored twice only the first is shown.
+    /// Returns the live values. If a write is stored twice, only its first copy is returned.
     fn shown(&self) -> Vec<Version> {
         let mut names = BTreeSet::new();
         let live = self.siblings.iter().filter_map(|(dot, value)| Some((*dot, value.clone()?)));
@@ -95,7 +97,7 @@ enum Doing {
 struct Write {
     op: usize,
     context: Clock,
-    /// Of the last try, once a replica has taken it.
+    /// The dot and context of the latest attempt, once a replica has stored it.
     stored: Option<(Dot, Clock)>,
     acks: BTreeSet<usize>,
 }
@@ -108,11 +110,11 @@ struct Read {
     holding: BTreeSet<usize>,
 }
 
-/// Something on its way to a replica.
+/// A message in flight to a replica.
 enum Message {
-    /// A write's object.
+    /// The replicated object of a write.
     Merge { to: usize, object: Object, session: usize, dot: Dot },
-    /// A write whose client has given up before it began.
+    /// A write that arrives after its client has given up.
     Late { to: usize, op: usize, context: Clock },
 }
 
@@ -127,7 +129,7 @@ struct Model {
     ops: Vec<Op>,
 }
 
-/// The history of one run.
+/// Runs the model and returns its history.
 fn run(seed: u64, fault: Fault) -> History {
     let mut model = Model {
         rng: Rng::new(seed),
@@ -163,7 +165,7 @@ impl Model {
         }
     }
 
-    /// All that is under way arrives or is lost; then all replicas are read.
+    /// Delivers or drops all in-flight messages, and then reads all replicas.
     fn end(&mut self) {
         while !self.messages.is_empty() {
             self.now_ns += 1;
@@ -186,7 +188,7 @@ impl Model {
             invoked_ns: self.now_ns,
             ended_ns: None,
             nodes: Vec::new(),
-            outcome: Outcome::Indeterminate("no answer".into()),
+            outcome: Outcome::Indeterminate("no response".into()),
         });
         id
     }
@@ -282,7 +284,7 @@ impl Model {
     }
 
     /// Stores a write at one replica and sends it to the others. Returns its dot and the context
-    /// its writer gets.
+    /// for the client.
     fn coordinate(
         &mut self,
         session: usize,
@@ -324,7 +326,7 @@ impl Model {
             }
             Message::Merge { to, object, session, dot } => {
                 self.merge(to, &object);
-                // Counts if its writer still waits for it.
+                // The acknowledgement counts only if the client is still waiting for it.
                 let waiting = self.sessions.get_mut(session).and_then(|it| it.doing.as_mut());
                 if let Some(Doing::Write(write)) = waiting
                     && write.stored.as_ref().is_some_and(|(stored, _)| *stored == dot)
@@ -390,7 +392,7 @@ fn join<'a>(copies: impl IntoIterator<Item = &'a Object>) -> Object {
     joined
 }
 
-// === what the checkers make of it ===
+// === checker results ===
 
 #[test]
 fn nothing_is_found_wrong_with_a_right_store() {
@@ -407,7 +409,7 @@ fn nothing_is_found_wrong_with_a_right_store() {
             covering += usize::from(!write.covers().is_empty());
         }
     }
-    // Or it would say little.
+    // Guard against a vacuous pass.
     assert!(acked > 8_000 && unknown > 1_000 && covering > 4_000, "{acked} {unknown} {covering}");
 }
 
@@ -426,7 +428,7 @@ fn every_acknowledged_value_taken_out_of_a_final_read_is_missed() {
         let acked: BTreeSet<String> =
             acked.filter_map(|op| op.value()).map(str::to_owned).collect();
         let Some(Op { outcome: Outcome::Ok(last), .. }) = history.ops.last_mut() else {
-            panic!("the last is the final read")
+            panic!("the last operation must be the final read")
         };
         let sure =
             |version: &Version| acked.contains(&version.value) && !covered.contains(&version.value);
@@ -439,8 +441,8 @@ fn every_acknowledged_value_taken_out_of_a_final_read_is_missed() {
     assert!(taken > 50, "{taken}");
 }
 
-/// Runs a store with this fault: each of these checks finds something in at least so many of a
-/// hundred runs, which is half of what it was when this was written, and no other check does.
+/// Runs the model with a fault, and asserts that exactly the listed checkers may report violations,
+/// each in at least the given percentage of runs. The thresholds are half of the measured rates.
 fn expect_caught(fault: Fault, by: &[(&str, u64)]) {
     let mut found_in: BTreeMap<&str, u64> = BTreeMap::new();
     for seed in 0..FAULTY_RUNS {
@@ -450,10 +452,10 @@ fn expect_caught(fault: Fault, by: &[(&str, u64)]) {
         checks.into_iter().for_each(|check| *found_in.entry(check).or_default() += 1);
     }
     found_in.values_mut().for_each(|runs| *runs = *runs * 100 / FAULTY_RUNS);
-    eprintln!("{fault:?}: found in {found_in:?} % of the runs");
+    eprintln!("{fault:?}: detection rates in percent: {found_in:?}");
     for (check, at_least) in by {
         let percent = found_in.get(check).copied().unwrap_or(0);
-        assert!(percent >= *at_least, "{check} finds {fault:?} in {percent} % of the runs");
+        assert!(percent >= *at_least, "{check} detected {fault:?} in only {percent}% of the runs");
     }
     let expected: BTreeSet<&str> = by.iter().map(|(check, _)| *check).collect();
     assert!(found_in.keys().all(|check| expected.contains(check)), "{fault:?}: {found_in:?}");

@@ -10,18 +10,19 @@ use tests::process::{Cluster, ok, run, text};
 use tests::topology::{change, remove, tune, wait_until_done};
 use tests::{eventually, one_of_three};
 
-/// A value that can be found again among a file's bytes.
+/// Returns a distinctive value that can be located in a data file.
 fn value(i: usize) -> String {
     format!("needle-{i:04}-{}", "hay".repeat(50))
 }
 
-/// Whether records are in a file of a store. The others are large, and nothing in them counts.
+/// Returns whether a store file contains records. The other files are large and irrelevant here.
 fn has_records(path: &Path) -> bool {
     let name = path.file_name().unwrap().to_string_lossy();
     name.starts_with("log-") || name.ends_with(".redb")
 }
 
-/// Flips one bit inside value `i`, in every file below `dir` that holds it; returns in how many.
+/// Flips one bit of value `i` in every file in `dir` that contains it, and returns the number of
+/// files changed.
 fn damage(dir: &Path, i: usize) -> usize {
     let needle = value(i).into_bytes();
     let files = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
@@ -29,7 +30,7 @@ fn damage(dir: &Path, i: usize) -> usize {
         if !has_records(path) {
             return false;
         }
-        // A running node may have renamed it meanwhile.
+        // A running node may have renamed the file since it was listed.
         let Ok(mut file) = File::options().read(true).write(true).open(path) else { return false };
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes).unwrap();
@@ -48,11 +49,11 @@ fn a_flipped_bit_is_never_served_and_a_scrub_heals_it_from_a_replica() {
         ok(cluster.kvctl_via(i % 3, &["put", &format!("k{i}"), &value(i)]));
     }
     for i in 0..40 {
-        eventually("every copy on every node", || {
+        eventually("each key to reach n2", || {
             cluster.copy(1, "n2", format!("k{i}").as_bytes()).present.then_some(())
         });
     }
-    // A clean stop leaves everything in the shards.
+    // A clean shutdown flushes everything to the shard files.
     assert!(cluster.nodes[1].stop().success());
     let store = cluster.nodes[1].data_dir.join("store");
     for i in 0..10 {
@@ -61,14 +62,14 @@ fn a_flipped_bit_is_never_served_and_a_scrub_heals_it_from_a_replica() {
     cluster.nodes[1].start();
     cluster.wait_until_up(1, &["n1", "n2", "n3"]);
 
-    // Read through the damaged node, which is asked first: another replica's copy is served, and
-    // what was read is healed by that alone.
+    // Read through the node with the corrupt copies, which queries itself first. Another replica's
+    // copy is served, and the read alone repairs the key.
     for i in 0..5 {
         assert_eq!(ok(cluster.kvctl_via(1, &["get", &format!("k{i}")])), value(i).as_bytes());
     }
     let started = ok(cluster.kvctl_via(0, &["scrub", "start"]));
     assert_eq!(text(&started).matches("running").count(), 3, "{}", text(&started));
-    let found = eventually("the scrub of n2 to end", || {
+    let found = eventually("n2's scrub to finish", || {
         let status = ok(cluster.kvctl_via(0, &["scrub", "status", "-o", "json"]));
         let status: serde_json::Value = serde_json::from_slice(&status).unwrap();
         let nodes = status["data"].as_array().unwrap().clone();
@@ -80,7 +81,7 @@ fn a_flipped_bit_is_never_served_and_a_scrub_heals_it_from_a_replica() {
     assert!(["5", "6", "7", "8", "9", "10"].contains(&found["bad"].as_str().unwrap()), "{found}");
     for i in 0..40 {
         let key = format!("k{i}");
-        eventually("n2's copy to be as n1's", || {
+        eventually("n2's copy to match n1's", || {
             let [one, two] = ["n1", "n2"].map(|on| cluster.copy(0, on, key.as_bytes()));
             (two.present && one.digest == two.digest).then_some(())
         });
@@ -89,8 +90,8 @@ fn a_flipped_bit_is_never_served_and_a_scrub_heals_it_from_a_replica() {
     assert!(shown.contains("bad records"), "{shown}");
 }
 
-/// Keys with values, and a node that is started anew with some of its copies damaged; returns how
-/// many are.
+/// Writes the test keys, and restarts a node with some of its copies corrupted. Returns the number
+/// of corrupt copies.
 fn with_damaged_copies(cluster: &mut Cluster, node: usize) -> usize {
     for i in 0..KEYS {
         let all = cluster.nodes.len().min(3).to_string();
@@ -112,11 +113,11 @@ const KEYS: usize = 24;
 fn a_get_of_all_replicas_heals_a_damaged_copy_and_so_does_who_gives_up_the_only_good_one() {
     let mut cluster = Cluster::start(2);
     assert_eq!(with_damaged_copies(&mut cluster, 0), KEYS / 2);
-    // R is 2 of 2.
+    // R = N = 2, so every get reads both replicas.
     for i in 0..4 {
         assert_eq!(ok(cluster.kvctl_via(i % 2, &["get", &format!("k{i}")])), value(i).as_bytes());
     }
-    // The other damaged copies are of keys that nobody reads before n2 is gone.
+    // The remaining corrupt copies are not read before n2 leaves.
     let client = cluster.client(0);
     change(&cluster, &client, vec![tune("default", 1, 1, 1), remove("n2", false)]);
     assert!(cluster.nodes[1].wait_for_end().success());
@@ -125,8 +126,8 @@ fn a_get_of_all_replicas_heals_a_damaged_copy_and_so_does_who_gives_up_the_only_
     }
 }
 
-/// A delete without a context covers what its coordinator holds: nobody says what a damaged copy held, and
-/// one node alone cannot heal it.
+/// A delete without a context covers the values on its coordinator. The contents of a corrupt copy
+/// are unknown, and a single other replica is not enough to repair it.
 #[test]
 fn a_delete_given_to_a_damaged_replica_is_done_by_another() {
     let mut cluster = Cluster::start(3);
@@ -159,7 +160,8 @@ fn damage_under_a_running_node_is_never_served() {
     for i in 0..10 {
         ok(cluster.kvctl_via(0, &["put", &format!("k{i}"), &value(i), "--w", "3"]));
     }
-    // In the log of a running node: another one's copy is served, and it goes on.
+    // Corrupt the WAL of a running node. Another replica's copy is served, and the node keeps
+    // running.
     let store = cluster.nodes[2].data_dir.join("store");
     for i in 0..10 {
         assert!(damage(&store, i) >= 1);
@@ -169,7 +171,8 @@ fn damage_under_a_running_node_is_never_served() {
 
 #[test]
 fn a_log_damaged_while_the_node_was_dead_is_reported_and_its_keys_come_back() {
-    // A comparison would bring the keys into the database first, and nobody would read that part of the log back.
+    // Anti-entropy would flush the keys to the database first, and that part of the WAL would not
+    // be replayed.
     let off = || vec![("KVD_REPAIR_EVERY", "off".to_owned())];
     let mut cluster = Cluster::start_with(3, |node| node.env = off());
     for i in 0..10 {
@@ -180,14 +183,14 @@ fn a_log_damaged_while_the_node_was_dead_is_reported_and_its_keys_come_back() {
     assert!(damage(&store, 3) >= 1);
     cluster.nodes[2].env.clear();
     cluster.nodes[2].start();
-    eventually("n3 to report the damage", || {
+    eventually("n3 to report the corruption", || {
         cluster.nodes[2].log().contains("the log is damaged").then_some(())
     });
     cluster.wait_until_up(2, &["n1", "n2", "n3"]);
     for i in 0..10 {
         let key = format!("k{i}");
         assert_eq!(ok(cluster.kvctl_via(2, &["get", &key])), value(i).as_bytes());
-        eventually("n3's copy to be as n1's", || {
+        eventually("n3's copy to match n1's", || {
             let [one, three] = ["n1", "n3"].map(|on| cluster.copy(0, on, key.as_bytes()));
             (three.present && one.digest == three.digest).then_some(())
         });
@@ -223,7 +226,7 @@ fn an_emptied_or_swapped_database_file_is_refused_and_the_others_serve() {
 
 #[test]
 fn a_full_disk_refuses_puts_and_everything_else_goes_on() {
-    // Neither a comparison nor a hint brings n2 what it did not take.
+    // Disable anti-entropy and pause handoff, so that the writes n2 rejected do not reach it later.
     let off = || vec![("KVD_REPAIR_EVERY", "off".to_owned())];
     let mut cluster = Cluster::start_with(3, |node| node.env = off());
     for holder in ["n1", "n3"] {
@@ -231,12 +234,12 @@ fn a_full_disk_refuses_puts_and_everything_else_goes_on() {
     }
     ok(cluster.kvctl(&["put", "before", "v", "--w", "3"]));
     ok(cluster.kvctl(&["put", "doomed", "v", "--w", "3"]));
-    // Any disk is more than 1 % full.
+    // Any disk is more than 1% full.
     cluster.nodes[1].stop();
     cluster.nodes[1].disk_full_percent = 1;
     cluster.nodes[1].start();
     cluster.wait_until_up(0, &["n1", "n2", "n3"]);
-    eventually("n2 to refuse puts", || {
+    eventually("n2 to reject puts", || {
         let put = run(cluster.kvctl_via(1, &["put", "k", "v", "--blind"]));
         let refused = text(&put.stderr).contains("DISK_FULL");
         assert!(!refused || put.status.code() == Some(5), "{}", text(&put.stderr));
@@ -246,22 +249,22 @@ fn a_full_disk_refuses_puts_and_everything_else_goes_on() {
     ok(cluster.kvctl_via(1, &["delete", "doomed"]));
     assert_eq!(run(cluster.kvctl_via(0, &["get", "doomed"])).status.code(), Some(3));
 
-    // The others do not send it puts, and count it as one that cannot take them.
-    eventually("n1 to know", || {
+    // The other nodes stop sending puts to n2, and do not count it toward the write quorum.
+    eventually("n1 to learn that n2's disk is full", || {
         let all = run(cluster.kvctl_via(0, &["put", "all", "v", "--blind", "--w", "3"]));
         text(&all.stderr).contains("its disk is full").then_some(())
     });
     ok(cluster.kvctl_via(0, &["put", "two", "v"]));
     assert!(!cluster.copy(0, "n2", b"two").present);
 
-    // So do operators: with one node less, no put would have its W.
+    // The status also shows it: with one more node stopped, no put could reach W.
     let status = text(&ok(cluster.kvctl_via(0, &["status"])));
     assert!(status.contains("DEGRADED  n2 takes no puts, its disk is full"), "{status}");
     assert!(status.contains("up, disk full"), "{status}");
     let shown = text(&ok(cluster.kvctl_via(0, &["nodes", "show", "n1", "-o", "tsv"])));
     let shown = shown.lines().find_map(|line| line.strip_prefix("disk\t")?.split_once('%'));
     let (shown, df) = (shown.unwrap().0.parse::<i64>().unwrap(), used_by_df(cluster.dir()));
-    assert!((shown - df).abs() <= 1, "{shown}% where df says {df}%"); // others write meanwhile
+    assert!((shown - df).abs() <= 1, "kvd reports {shown}% but df reports {df}%"); // other processes write concurrently
     let may_stop = |node: &str| {
         let rule = format!("safe-to-stop:{node}");
         run(cluster.kvctl_via(0, &["check", "--require", &rule])).status.code()
@@ -272,8 +275,8 @@ fn a_full_disk_refuses_puts_and_everything_else_goes_on() {
     cluster.nodes[1].disk_full_percent = 101;
     cluster.nodes[1].start();
     cluster.wait_until_up(0, &["n1", "n2", "n3"]);
-    // Not of "all": each put of it above that failed may have left a sibling.
-    eventually("n2 to take puts again", || {
+    // Use a new key, because each failed put of "all" above may have left a sibling.
+    eventually("n2 to accept puts again", || {
         run(cluster.kvctl_via(0, &["put", "after", "v", "--w", "3"])).status.success().then_some(())
     });
 }
@@ -324,18 +327,18 @@ fn full_disks_reject_linearizable_puts_but_locks_can_be_released() {
     }
 }
 
-/// What `df` says of the disk that a directory is on, percent.
+/// Returns the usage of a directory's file system in percent, as reported by `df`.
 fn used_by_df(dir: &Path) -> i64 {
     let df = std::process::Command::new("df").arg("-P").arg(dir).output().unwrap();
     let said = text(&df.stdout);
     let percent = said.split_whitespace().find_map(|word| word.strip_suffix('%')?.parse().ok());
-    percent.unwrap_or_else(|| panic!("no percentage: {said}"))
+    percent.unwrap_or_else(|| panic!("no percentage in the df output: {said}"))
 }
 
 // === compaction ===
 
-/// A node of its own with a small write buffer, so that what is written is soon in its files, and
-/// a client of it.
+/// Starts a single node with a small write buffer, so that writes soon reach its database files,
+/// and connects a client.
 fn lone_node() -> (Cluster, Client) {
     let mut cluster = Cluster::start(1);
     assert!(cluster.nodes[0].stop().success());
@@ -346,7 +349,7 @@ fn lone_node() -> (Cluster, Client) {
     (cluster, client)
 }
 
-/// A large value that no other write of a test has.
+/// Returns a large value that is unique to this key and version.
 fn large(i: usize, version: usize, length: usize) -> Vec<u8> {
     format!("<{i}:{version}>").bytes().cycle().take(length).collect()
 }
@@ -371,17 +374,17 @@ fn put(cluster: &Cluster, client: &Client, i: usize, value: Vec<u8>) {
 fn holds(cluster: &Cluster, client: &Client, i: usize, expected: Option<&[u8]>) {
     let found = get(cluster, client, i);
     let values: Vec<&[u8]> = found.siblings.iter().map(|sibling| &sibling.value[..]).collect();
-    assert!(values.iter().copied().eq(expected), "k{i}: {} values, or another", values.len());
+    assert!(values.iter().copied().eq(expected), "k{i}: unexpected contents ({} values)", values.len());
 }
 
-/// What `kvctl compact status` says of n1.
+/// Returns n1's entry in `kvctl compact status`.
 fn compaction(cluster: &Cluster) -> serde_json::Value {
     let status = run(cluster.kvctl(&["compact", "status", "-o", "json"]));
     let status: serde_json::Value = serde_json::from_slice(&status.stdout).unwrap();
     status["data"][0].clone()
 }
 
-/// The files of a compaction that are there.
+/// Returns the names of the temporary files of a compaction.
 fn copies(store: &Path) -> Vec<String> {
     let names = std::fs::read_dir(store).unwrap();
     let names = names.map(|entry| entry.unwrap().file_name().into_string().unwrap());
@@ -395,7 +398,7 @@ fn a_compaction_gives_room_back_while_the_node_serves() {
     for i in 0..KEYS {
         put(&cluster, &client, i, large(i, 1, 150_000));
     }
-    // A quarter stays as it is, a quarter becomes small, half goes.
+    // Shrink a quarter of the values, keep a quarter, and delete half.
     for i in 0..KEYS / 4 {
         put(&cluster, &client, i, large(i, 2, 100));
     }
@@ -416,8 +419,8 @@ fn a_compaction_gives_room_back_while_the_node_serves() {
     assert_eq!(compaction(&cluster)["state"], "never");
     ok(cluster.kvctl(&["compact", "start"]));
     let mut round = 0;
-    let done = eventually("the compaction to end", || {
-        // All it holds is served, and it takes writes.
+    let done = eventually("the compaction to finish", || {
+        // The node serves all of its data and accepts writes during the compaction.
         as_it_should_be(&cluster, &client);
         round += 1;
         put(&cluster, &client, KEYS, large(KEYS, round, 50_000));
@@ -435,7 +438,7 @@ fn a_compaction_gives_room_back_while_the_node_serves() {
     cluster.nodes[0].kill();
     cluster.nodes[0].start();
     let log = cluster.nodes[0].log();
-    assert!(!log.contains("was not closed cleanly"), "new files open as quickly as others: {log}");
+    assert!(!log.contains("was not closed cleanly"), "compacted files must open without recovery: {log}");
     let client = cluster.client(0);
     as_it_should_be(&cluster, &client);
     holds(&cluster, &client, KEYS, Some(&large(KEYS, round, 50_000)));
@@ -449,30 +452,30 @@ fn a_node_killed_in_a_compaction_has_everything_and_no_leftover() {
         put(&cluster, &client, i, large(i, 1, 150_000));
     }
     let store = cluster.nodes[0].data_dir.join("store");
-    // Until it is killed in the middle: a file may just have been finished.
-    one_of_three("a kill in a compaction", || {
+    // Retry until the kill interrupts a file, because one may have just been finished.
+    one_of_three("killing the node during a compaction", || {
         ok(cluster.kvctl(&["compact", "start"]));
-        eventually("a file to be written anew", || (!copies(&store).is_empty()).then_some(()));
+        eventually("the compaction to create a temporary file", || (!copies(&store).is_empty()).then_some(()));
         cluster.nodes[0].kill();
         if copies(&store).is_empty() {
             cluster.nodes[0].start();
-            return Err("it had just ended".into());
+            return Err("the file had just been finished".into());
         }
         Ok(())
     });
     cluster.nodes[0].start();
     cluster.wait_until_up(0, &["n1"]);
     assert!(copies(&store).is_empty());
-    assert_eq!(compaction(&cluster)["state"], "never", "it is not gone on with");
+    assert_eq!(compaction(&cluster)["state"], "never", "the compaction must not resume");
     let client = cluster.client(0);
     for i in 0..KEYS {
         holds(&cluster, &client, i, Some(&large(i, 1, 150_000)));
     }
 }
 
-// === scrubs that come by themselves ===
+// === scheduled scrubs ===
 
-/// What `kvctl scrub status` says of n1.
+/// Returns n1's entry in `kvctl scrub status`.
 fn scrub(cluster: &Cluster) -> serde_json::Value {
     let status = ok(cluster.kvctl(&["scrub", "status", "-o", "json"]));
     let status: serde_json::Value = serde_json::from_slice(&status).unwrap();
@@ -494,7 +497,7 @@ fn a_scrub_comes_by_itself_and_a_restart_does_not_begin_its_cycle_anew() {
         cluster.wait_until_up(0, &["n1"]);
     };
     restart(&mut cluster, "1s");
-    eventually("a scrub that nobody asked for", || {
+    eventually("a scheduled scrub to complete", || {
         let now = scrub(&cluster);
         (now["full_at"].is_string() && now["records"] == "1").then_some(())
     });
@@ -502,7 +505,7 @@ fn a_scrub_comes_by_itself_and_a_restart_does_not_begin_its_cycle_anew() {
     let last = scrub(&cluster);
     assert_eq!((&last["state"], &last["due_at"]), (&"idle".into(), &().into()), "{last}");
     assert!(last["full_at"].is_string(), "{last}");
-    // Due a cycle after the last, however often the node is started.
+    // The next scrub is due one interval after the last, however often the node restarts.
     for _ in 0..2 {
         restart(&mut cluster, "365d");
         let again = scrub(&cluster);

@@ -8,14 +8,14 @@ use tests::net;
 use tests::process::{Cluster, ok, text};
 use tests::{eventually, one_of_three, throughout};
 
-/// A dead node is down for everybody after so long.
+/// The time within which every node must report a failed node as down.
 const DOWN_WITHIN: Duration = Duration::from_secs(5);
 
-/// One that leaves a request unanswered is sent no more after so long: a second, and half of one for
-/// this test to notice.
+/// The time within which a node stops sending requests to an unresponsive peer: one second, plus
+/// half a second for this test to notice.
 const PASSED_OVER_WITHIN: Duration = Duration::from_millis(1_500);
 
-/// One that can be reached again is up for everybody after so long.
+/// The time within which every node must report a recovered node as up.
 const UP_WITHIN: Duration = Duration::from_secs(3);
 
 fn put(key: &str, w: u32) -> PutRequest {
@@ -23,7 +23,7 @@ fn put(key: &str, w: u32) -> PutRequest {
     PutRequest { key, value, w: Some(w), ..Default::default() }
 }
 
-/// What node `via` sees.
+/// Returns node `via`'s view of the cluster.
 fn view(cluster: &Cluster, via: usize) -> ClusterView {
     let client = cluster.client(via);
     let request = GetClusterRequest::default();
@@ -31,13 +31,14 @@ fn view(cluster: &Cluster, via: usize) -> ClusterView {
     view.unwrap().into_inner()
 }
 
-/// Whether node `via` sees node `about` in this state.
+/// Returns whether node `via` reports node `about` in this state.
 fn sees(cluster: &Cluster, via: usize, about: usize, state: NodeState) -> bool {
     let name = &cluster.nodes[about].name;
     view(cluster, via).nodes.iter().any(|node| node.name == *name && node.state() == state)
 }
 
-/// Waits until every node of `by` sees every other of `about` so, and returns how long it took.
+/// Waits until every node in `by` reports every other node in `about` in this state, and returns
+/// the elapsed time.
 fn wait_until_seen(cluster: &Cluster, by: &[usize], about: &[usize], state: NodeState) -> Duration {
     let since = Instant::now();
     for (via, about) in pairs(by, about) {
@@ -47,13 +48,14 @@ fn wait_until_seen(cluster: &Cluster, by: &[usize], about: &[usize], state: Node
     since.elapsed()
 }
 
-/// Every node of one set with every other one of the second.
+/// Returns every pair of distinct nodes with the first from `by` and the second from `about`.
 fn pairs(by: &[usize], about: &[usize]) -> Vec<(usize, usize)> {
     let all = by.iter().flat_map(|via| about.iter().map(move |about| (*via, *about)));
     all.filter(|(via, about)| via != about).collect()
 }
 
-/// How often each node has changed its mind about each other, as the events of its log tell.
+/// Counts, for each pair of nodes, the up and down events that the first has recorded about the
+/// second.
 fn changes(cluster: &Cluster) -> Vec<((usize, usize), usize)> {
     let all: Vec<usize> = (0..cluster.nodes.len()).collect();
     let changes = pairs(&all, &all).into_iter().map(|(via, about)| {
@@ -65,12 +67,12 @@ fn changes(cluster: &Cluster) -> Vec<((usize, usize), usize)> {
     changes.collect()
 }
 
-/// That it took no longer than it may.
+/// Returns an error if `took` is not below `limit`.
 fn within(what: &str, took: Duration, limit: Duration) -> Result<(), String> {
     if took < limit { Ok(()) } else { Err(format!("{what} after {took:?}")) }
 }
 
-/// That each has changed its mind about each other so often since `before`, as `expected` says.
+/// Checks that the number of state changes of each pair since `before` matches `expected`.
 fn changed(
     cluster: &Cluster,
     before: &[((usize, usize), usize)],
@@ -81,29 +83,29 @@ fn changed(
         if after - before != expected {
             let (via, about) = (pair.0 + 1, pair.1 + 1);
             let times = after - before;
-            return Err(format!("n{via} changed its mind about n{about} {times} times"));
+            return Err(format!("n{via} changed the state of n{about} {times} times"));
         }
     }
     Ok(())
 }
 
-/// Fails if a node has changed its mind about another more than once since `before`.
+/// Asserts that no node has changed the state of another more than once since `before`.
 fn expect_calm(cluster: &Cluster, before: &[((usize, usize), usize)]) {
     for ((pair, before), (_, after)) in before.iter().zip(changes(cluster)) {
         let (via, about) = (pair.0 + 1, pair.1 + 1);
         let changes = after - before;
-        eprintln!("n{via} changed its mind about n{about} {changes} times");
-        assert!(changes <= 1, "n{via} changed its mind about n{about} {changes} times");
+        eprintln!("n{via} changed the state of n{about} {changes} times");
+        assert!(changes <= 1, "n{via} changed the state of n{about} {changes} times");
     }
 }
 
-/// What `kvctl nodes show` tells through node `via`.
+/// Returns the output of `kvctl nodes show` through node `via`.
 fn shown(cluster: &Cluster, via: usize, name: &str) -> Value {
     let shown = ok(cluster.kvctl_via(via, &["nodes", "show", name, "-o", "json"]));
     serde_json::from_slice::<Value>(&shown).unwrap()["data"].clone()
 }
 
-/// Waits until `kvctl nodes show` tells through node `via` that the others think so.
+/// Waits until `kvctl nodes show` through node `via` reports the expected peer views of a node.
 fn wait_for_views(cluster: &Cluster, via: usize, name: &str, expected: &Value) {
     let mut last = Value::Null;
     eventually(&format!("n{} to show {name} as {expected}", via + 1), || {
@@ -120,7 +122,7 @@ fn wait_for_views(cluster: &Cluster, via: usize, name: &str, expected: &Value) {
 fn a_killed_node_is_down_for_everybody_in_5_s_and_up_again_once_it_is_back() {
     let mut cluster = Cluster::start(3);
     wait_until_seen(&cluster, &[0, 1, 2], &[0, 1, 2], NodeState::Up);
-    one_of_three("down once, up once, in time", || {
+    one_of_three("timely detection of a crash and a restart", || {
         let before = changes(&cluster);
         cluster.nodes[2].kill();
         let took = wait_until_seen(&cluster, &[0, 1], &[2], NodeState::Down);
@@ -128,7 +130,7 @@ fn a_killed_node_is_down_for_everybody_in_5_s_and_up_again_once_it_is_back() {
             "up": [], "suspect": [], "down": ["n1", "n2"], "unknown": [], "unlinked": ["n1", "n2"],
         });
         wait_for_views(&cluster, 0, "n3", &down);
-        // Who is dead says nothing, and is not taken to agree.
+        // A dead node reports no view, so it is listed as unknown instead of agreeing.
         let mute = json!({
             "up": ["n2"], "suspect": [], "down": [], "unknown": ["n3"], "unlinked": [],
         });
@@ -140,11 +142,11 @@ fn a_killed_node_is_down_for_everybody_in_5_s_and_up_again_once_it_is_back() {
 
         cluster.nodes[2].start();
         let back = wait_until_seen(&cluster, &[0, 1, 2], &[0, 1, 2], NodeState::Up);
-        eprintln!("killed: down for all after {took:?}, up for all {back:?} after it served");
+        eprintln!("killed: reported down after {took:?}, reported up {back:?} after the restart");
         within("down", took, DOWN_WITHIN)?;
         within("up", back, UP_WITHIN)?;
         changed(&cluster, &before, |pair| match pair {
-            (2, _) => None, // it forgot
+            (2, _) => None, // its events were lost in the restart
             (_, 2) => Some(2),
             _ => Some(0),
         })
@@ -156,30 +158,31 @@ fn a_paused_node_is_down_for_everybody_in_5_s_and_up_again_once_it_goes_on() {
     let cluster = Cluster::start(3);
     wait_until_seen(&cluster, &[0, 1, 2], &[0, 1, 2], NodeState::Up);
     let client = cluster.client(0);
-    one_of_three("passed over, down and up in time", || {
+    one_of_three("timely detection of a pause and a resume", || {
         let before = changes(&cluster);
         cluster.nodes[1].signal(Signal::STOP);
         let since = Instant::now();
-        // Requests do not wait for that: n2 is passed over as soon as it leaves one unanswered.
+        // Requests do not wait for the failure detector: n2 is skipped as soon as it fails to
+        // respond to one.
         let linked = || {
             cluster.block_on(async { client.kv().put(put("k", 2)).await }).unwrap();
             let nodes = view(&cluster, 0).nodes;
             let n2 = nodes.into_iter().find(|node| node.name == "n2").unwrap();
             n2.seen_by.iter().any(|said| said.node == "n1" && said.linked)
         };
-        eventually("n1 to pass n2 over", || (!linked()).then_some(()));
+        eventually("n1 to skip n2", || (!linked()).then_some(()));
         let passed_over = since.elapsed();
         wait_until_seen(&cluster, &[0, 2], &[1], NodeState::Down);
         let took = since.elapsed();
         cluster.nodes[1].signal(Signal::CONT);
         let back = wait_until_seen(&cluster, &[0, 1, 2], &[0, 1, 2], NodeState::Up);
         eprintln!(
-            "paused: passed over after {passed_over:?}, down for all after {took:?}, up {back:?}"
+            "paused: skipped after {passed_over:?}, down after {took:?}, up after {back:?}"
         );
-        within("passed over", passed_over, PASSED_OVER_WITHIN)?;
+        within("skipped", passed_over, PASSED_OVER_WITHIN)?;
         within("down", took, DOWN_WITHIN)?;
         within("up", back, UP_WITHIN)?;
-        // What it could not hear while it was away it holds against nobody.
+        // The paused node does not suspect its peers because of the heartbeats that it missed.
         changed(&cluster, &before, |(via, _)| (via == 1).then_some(0))
     });
 }
@@ -201,7 +204,7 @@ fn a_node_that_only_one_other_cannot_reach_stays_up_and_writes_go_on() {
                 written += 1;
             }
         });
-        eprintln!("{written} writes went through");
+        eprintln!("{written} writes succeeded");
         expect_calm(&cluster, &before);
         for (via, about) in [(0, "n2"), (1, "n1")] {
             let (me, shown) = (&cluster.nodes[via].name, shown(&cluster, via, about));
@@ -224,7 +227,7 @@ fn a_node_that_only_one_other_cannot_reach_stays_up_and_writes_go_on() {
 fn a_node_that_the_last_witness_vouched_for_goes_down_with_it() {
     net::within(|net| {
         let mut cluster = net.cluster(3);
-        one_of_three("down in time", || {
+        one_of_three("timely detection of the failure", || {
             wait_until_seen(&cluster, &[0, 1, 2], &[0, 1, 2], NodeState::Up);
             net.cut(0, 1);
             let vouched_for = json!({
@@ -233,7 +236,7 @@ fn a_node_that_the_last_witness_vouched_for_goes_down_with_it() {
             wait_for_views(&cluster, 2, "n2", &vouched_for);
             cluster.nodes[2].kill();
             let took = wait_until_seen(&cluster, &[0, 1], &[0, 1, 2], NodeState::Down);
-            eprintln!("the last witness killed: down for both after {took:?}");
+            eprintln!("last witness killed: both nodes reported down after {took:?}");
             net.heal();
             cluster.nodes[2].start();
             within("down", took, DOWN_WITHIN)
@@ -252,7 +255,7 @@ fn a_network_that_loses_a_fifth_of_all_packets_brings_nobody_down() {
             for (via, about) in pairs(&[0, 1, 2], &[0, 1, 2]) {
                 assert!(
                     !sees(&cluster, via, about, NodeState::Down),
-                    "n{} takes n{} for down",
+                    "n{} reports n{} as down",
                     via + 1,
                     about + 1
                 );
@@ -269,7 +272,7 @@ fn two_halves_that_took_each_other_for_dead_are_whole_again_soon_after_they_meet
         let (one, other, all) = ([0, 1], [2, 3], [0, 1, 2, 3]);
         wait_until_seen(&cluster, &all, &all, NodeState::Up);
         for round in ["first", "second"] {
-            one_of_three("whole again in time", || {
+            one_of_three("timely recovery from a partition", || {
                 net.split(&one, &other);
                 let since = Instant::now();
                 wait_until_seen(&cluster, &one, &other, NodeState::Down);
@@ -279,14 +282,15 @@ fn two_halves_that_took_each_other_for_dead_are_whole_again_soon_after_they_meet
                 let whole = friends.iter().all(|(a, b)| sees(&cluster, *a, *b, NodeState::Up));
                 net.heal();
                 let back = wait_until_seen(&cluster, &all, &all, NodeState::Up);
-                eprintln!("{round} split: down for all after {took:?}, up {back:?} after it");
+                eprintln!("{round} partition: down after {took:?}, up {back:?} after healing");
                 if !whole {
-                    return Err("halves that were not cut fell apart".into());
+                    return Err("nodes on the same side reported each other as down".into());
                 }
                 within("up", back, UP_WITHIN)
             });
         }
-        // Not only those with a link know it: the others vouch for who is cut off from one.
+        // Indirect liveness reports still work: other nodes vouch for a node that one peer cannot
+        // reach.
         let before = changes(&cluster);
         net.cut(0, 2);
         throughout(Duration::from_secs(5), || {
@@ -301,13 +305,13 @@ fn of_two_nodes_each_goes_by_what_it_sees_itself() {
     net::within(|net| {
         let cluster = net.cluster(2);
         wait_until_seen(&cluster, &[0, 1], &[0, 1], NodeState::Up);
-        one_of_three("down once, up once, in time", || {
+        one_of_three("timely detection of a cut link and its recovery", || {
             let before = changes(&cluster);
             net.cut(0, 1);
             let took = wait_until_seen(&cluster, &[0, 1], &[0, 1], NodeState::Down);
             net.heal();
             let back = wait_until_seen(&cluster, &[0, 1], &[0, 1], NodeState::Up);
-            eprintln!("two nodes: down for both after {took:?}, up {back:?} after it");
+            eprintln!("two nodes: down after {took:?}, up {back:?} after healing");
             within("down", took, DOWN_WITHIN)?;
             within("up", back, UP_WITHIN)?;
             changed(&cluster, &before, |_| Some(2))

@@ -14,17 +14,18 @@ use tests::ledger::Ledger;
 use tests::process::{Cluster, ok, run, text};
 use tonic::{Code, Status};
 
-/// All that is acknowledged, and no more than was tried, is what node `position` answers.
+/// Asserts that node `position` returns every acknowledged write, and no value that was never
+/// written.
 fn assert_nothing_lost(cluster: &Cluster, position: usize, r: Option<u32>, ledger: &Ledger) {
     let client = cluster.client(position);
     let lost = cluster.block_on(ledger.lost(&client, r));
     assert!(lost.is_empty(), "lost: {lost:#?}");
 }
 
-/// Writes that failed with the disk say why, and that they may have been applied.
+/// Asserts that writes that hit a disk error report its cause and an unknown outcome.
 fn assert_in_doubt(failed: &[Status], why: &str) {
     for status in failed {
-        // Without a detail: the connection went with the node.
+        // An error without a detail means that the connection closed when the node exited.
         let Some(error) = detail(status) else { continue };
         let of_storage = matches!(error.code(), ErrorCode::StorageFailed | ErrorCode::QuorumUnmet);
         let in_doubt = of_storage && error.outcome() == Outcome::Unknown;
@@ -34,7 +35,7 @@ fn assert_in_doubt(failed: &[Status], why: &str) {
 
 #[test(needs(TMPFS))]
 fn a_node_whose_disk_a_neighbour_fills_fails_in_words_and_keeps_every_acknowledged_write() {
-    // The log itself meets the end of the disk, or a checkpoint does.
+    // Either the WAL or a checkpoint runs out of space first.
     for (write_buffer_mib, value_bytes) in [("32", 16 * 1024), ("1", 256 * 1024)] {
         let disk = Mount::tmpfs(256);
         let mut cluster = Cluster::start_with(1, |node| {
@@ -43,7 +44,7 @@ fn a_node_whose_disk_a_neighbour_fills_fails_in_words_and_keeps_every_acknowledg
         });
         let mut ledger = Ledger::new(4, value_bytes);
         let client = cluster.client(0);
-        // It takes all there is, and the reserve too as soon as that is given up.
+        // The filler takes all free space, including the reserve as soon as the node releases it.
         let neighbour = Neighbour::fill(disk.path());
         let failed = cluster.block_on(ledger.write(&client, None, usize::MAX));
         let of_disk = |status: &Status| {
@@ -53,14 +54,14 @@ fn a_node_whose_disk_a_neighbour_fills_fails_in_words_and_keeps_every_acknowledg
         assert_in_doubt(&failed, "No space left on device");
         let node = &mut cluster.nodes[0];
         if failed.is_empty() {
-            node.kill(); // it was quick enough to refuse puts, and lives
+            node.kill(); // the node rejected puts in time and is still running
         } else {
             let status = node.wait_for_end();
             assert_eq!(status.code(), Some(1), "{}", node.log());
         }
 
-        // With no room it may not start, and then says what to do: nothing that would give up what
-        // it holds.
+        // The node may fail to start on a full disk. Its advice must then not involve discarding
+        // its data.
         let told = node.log().len();
         if node.try_start() {
             node.kill();
@@ -80,16 +81,16 @@ fn puts_are_refused_before_the_disk_is_full_and_taken_again_once_there_is_room()
     let disk = Mount::tmpfs(256);
     let cluster = Cluster::start_with(1, |node| {
         node.data_dir = disk.path().join("data");
-        node.disk_full_percent = 95; // as it is unless somebody says otherwise
+        node.disk_full_percent = 95; // the default
     });
     ok(cluster.kvctl(&["put", "before", "v"]));
     ok(cluster.kvctl(&["put", "doomed", "v"]));
-    // Something else fills the disk: 250 of 256 MiB are used.
+    // Another program fills the disk to 250 of 256 MiB.
     let ballast = fs::File::create(disk.path().join("ballast")).unwrap();
     let used = statvfs(disk.path()).unwrap();
     let used = (used.f_blocks - used.f_bfree) * used.f_frsize;
     fallocate(&ballast, FallocateFlags::empty(), 0, (250 << 20) - used).unwrap();
-    let refused = eventually("puts to be refused", || {
+    let refused = eventually("puts to be rejected", || {
         let put = run(cluster.kvctl(&["put", "k", "v", "--blind"]));
         (!put.status.success()).then_some(put)
     });
@@ -101,13 +102,13 @@ fn puts_are_refused_before_the_disk_is_full_and_taken_again_once_there_is_room()
     let status = cluster.block_on(async { client.kv().put(put).await }).unwrap_err();
     assert_eq!(status.code(), Code::ResourceExhausted, "{status}");
 
-    // Everything else goes on.
+    // Gets and deletes still work.
     assert_eq!(ok(cluster.kvctl(&["get", "before"])), b"v");
     ok(cluster.kvctl(&["delete", "doomed"]));
     assert_eq!(run(cluster.kvctl(&["get", "doomed"])).status.code(), Some(3));
 
     disk.resize(512);
-    eventually("puts to be taken", || {
+    eventually("puts to be accepted", || {
         run(cluster.kvctl(&["put", "after", "v"])).status.success().then_some(())
     });
     assert_eq!(ok(cluster.kvctl(&["get", "before"])), b"v");
@@ -115,7 +116,7 @@ fn puts_are_refused_before_the_disk_is_full_and_taken_again_once_there_is_room()
 
 #[test(long, needs(STRACE))]
 fn a_node_whose_syncs_or_writes_fail_stops_and_the_others_serve() {
-    // The log, or a checkpoint, is what fails first.
+    // Either the WAL or a checkpoint fails first.
     for (call, part) in
         [("fdatasync", None), ("pwrite64", None), ("pwrite64", Some("shard-2.redb"))]
     {
@@ -130,7 +131,7 @@ fn a_node_whose_syncs_or_writes_fail_stops_and_the_others_serve() {
         let file = part.map(|part| store.join(part));
         let file = file.as_deref();
         let failing = Failing::calls(cluster.nodes[1].pid(), call, "EIO", file);
-        // Who waits for the failing disk is told that the outcome is not known.
+        // A write that waits for the failing disk gets an unknown outcome.
         if part.is_none() {
             let put = PutRequest {
                 key: "all three".into(),
@@ -141,7 +142,7 @@ fn a_node_whose_syncs_or_writes_fail_stops_and_the_others_serve() {
             let status = cluster.block_on(async { n2.kv().put(put).await }).unwrap_err();
             assert_in_doubt(&[status], "Input/output error");
         }
-        // Who asks another node notices nothing.
+        // Clients of another node are not affected.
         let failed = cluster.block_on(ledger.write(&n1, None, 300));
         assert!(failed.is_empty(), "{call} {part:?}: {failed:?}");
         let status = cluster.nodes[1].wait_for_end();
@@ -166,7 +167,7 @@ fn a_read_that_fails_is_never_taken_for_absence_and_stops_the_node() {
     let n1 = cluster.client(0);
     let failed = cluster.block_on(ledger.write(&n1, Some(3), 50));
     assert!(failed.is_empty(), "{failed:?}");
-    // After a restart what it holds is on its disk and nowhere else.
+    // After a restart, the node's data is only on disk and not in memory.
     assert!(cluster.nodes[1].stop().success());
     cluster.nodes[1].start();
     cluster.wait_until_up(1, &["n1", "n2", "n3"]);
@@ -179,7 +180,7 @@ fn a_read_that_fails_is_never_taken_for_absence_and_stops_the_node() {
         for (client, r) in [(&n2, None), (&n2, Some(1)), (&n1, Some(3)), (&n1, None)] {
             match cluster.block_on(async { client.kv().get(get(r)).await }) {
                 Ok(reply) => assert_eq!(reply.into_inner().siblings.len(), 1, "key {i}"),
-                Err(_) => continue, // never the same as: there is no such key
+                Err(_) => continue, // an error is acceptable, but "not found" is not
             }
             answered += 1;
         }
@@ -199,8 +200,8 @@ fn a_read_that_fails_is_never_taken_for_absence_and_stops_the_node() {
 
 #[test(long, needs(PRELOAD))]
 fn a_torn_write_at_any_point_loses_nothing_that_was_acknowledged() {
-    // A segment of the log is filled by 4096 writes; then come its header and its groups. A shard
-    // is written when it is opened, and then by checkpoints.
+    // Preallocating a WAL segment takes 4096 writes, followed by its header and its commit groups.
+    // A shard is written when it is opened, and then by checkpoints.
     let cuts = [
         ("identity", 1),
         ("log-", 1),
@@ -228,7 +229,7 @@ fn a_torn_write_at_any_point_loses_nothing_that_was_acknowledged() {
         remove_spares(&cluster.nodes[0].data_dir.join("store"));
         cluster.nodes[0].env.extend(shim.torn_write(part, nth));
         if cluster.nodes[0].try_start() {
-            // It may end between the start and the connection.
+            // The node may exit before the client connects.
             if let Some(client) = cluster.try_client(0) {
                 cluster.block_on(ledger.write(&client, None, usize::MAX));
             }
@@ -241,7 +242,7 @@ fn a_torn_write_at_any_point_loses_nothing_that_was_acknowledged() {
     }
 }
 
-/// Removes the log's segments that are kept for use again, so that the next is made.
+/// Removes the recycled WAL segments, so that the next segment has to be created.
 fn remove_spares(store: &Path) {
     for entry in fs::read_dir(store).unwrap() {
         let path = entry.unwrap().path();
@@ -251,16 +252,16 @@ fn remove_spares(store: &Path) {
     }
 }
 
-/// A cluster of one on a disk whose power can be cut.
+/// Starts a single-node cluster on a disk whose power can be cut.
 fn on_a_disk(disk: &Mount) -> Cluster {
     Cluster::start_with(1, |node| {
-        disk.path().clone_into(&mut node.data_dir); // lost+found is there
+        disk.path().clone_into(&mut node.data_dir); // the directory already contains lost+found
         node.env = vec![("KVD_WRITE_BUFFER_MIB", "1".into())];
     })
 }
 
-/// Writes, and cuts the power after so many acknowledged writes more. Returns once the node is
-/// gone, and the disk has power again.
+/// Writes until `writes` more writes are acknowledged, and then cuts the power. Returns after the
+/// node has exited and the disk is remounted.
 fn cut_power_after(writes: usize, cluster: &mut Cluster, disk: &Mount, ledger: &mut Ledger) {
     let client = cluster.client(0);
     let acknowledged = ledger.acknowledged();
@@ -292,7 +293,7 @@ fn a_power_cut_loses_nothing_that_was_acknowledged() {
     }
 }
 
-/// The test above can fail: with a disk that lies about syncs, it does.
+/// Verifies that the power loss test can fail, by running it on a disk that ignores syncs.
 #[test(needs(LOOP_DEVICE, PRELOAD))]
 fn a_power_cut_under_a_disk_that_lies_about_syncs_is_seen_to_lose_writes() {
     let disk = Mount::disk(256);
@@ -307,7 +308,7 @@ fn a_power_cut_under_a_disk_that_lies_about_syncs_is_seen_to_lose_writes() {
     cluster.nodes[0].env = sound;
     cluster.nodes[0].start();
     let lost = cluster.block_on(ledger.lost(&cluster.client(0), None));
-    assert!(!lost.is_empty(), "200 writes were acknowledged and none was synced, yet none is lost");
+    assert!(!lost.is_empty(), "200 unsynced writes were acknowledged, but none was lost");
 }
 
 #[test(long, needs(PRELOAD))]
@@ -318,7 +319,8 @@ fn puts_supersede_what_they_saw_however_wrong_the_clocks_of_the_nodes_are() {
     let (context, seen) = (context.to_str().unwrap(), format!("@{}", context.display()));
     ok(cluster.kvctl(&["put", "k", "0", "--context-out", context]));
     let (mut count, mut dots) = (0, BTreeSet::new());
-    // n1 is set back, then forward, then right again; then each node is wrong in its own way.
+    // n1's clock is set back, forward and correct again. Then several clocks are skewed
+    // differently.
     let days = [[0, 0, 0], [-10, 0, 0], [10, 0, 0], [0, 0, 0], [-10, 0, 10], [10, -10, 0]];
     for days_ahead in days {
         for (position, days_ahead) in days_ahead.into_iter().enumerate() {
@@ -327,7 +329,7 @@ fn puts_supersede_what_they_saw_however_wrong_the_clocks_of_the_nodes_are() {
         for position in 0..3 {
             cluster.wait_until_up(position, &["n1", "n2", "n3"]);
         }
-        // Read through one, write through one: every pair of them.
+        // Read and write through every pair of nodes.
         for (read, write) in (0..3).flat_map(|read| (0..3).map(move |write| (read, write))) {
             count += 1;
             let value = count.to_string();
@@ -340,12 +342,12 @@ fn puts_supersede_what_they_saw_however_wrong_the_clocks_of_the_nodes_are() {
             assert_eq!(siblings.len(), 1, "{way}: {shown}");
             assert_eq!(ok(cluster.kvctl_via(read, &["get", "k"])), value.as_bytes(), "{way}");
             let dot = siblings[0]["dot"].to_string();
-            assert!(dots.insert(dot.clone()), "{way}: {dot} was minted twice");
+            assert!(dots.insert(dot.clone()), "{way}: dot {dot} was reused");
         }
     }
 }
 
-/// Gives a node a wall clock so many days ahead.
+/// Restarts a node with its wall clock shifted by `days_ahead`, unless it already has that offset.
 fn set_clock(cluster: &mut Cluster, position: usize, shim: &Shim, days_ahead: i64) {
     let (node, clock) = (&mut cluster.nodes[position], shim.clock_ahead(days_ahead));
     if node.env == clock {

@@ -5,16 +5,17 @@ use std::net::UdpSocket;
 use std::time::Duration;
 use tests::net::{host, within};
 
-/// Of so many packets from one node's address to another's, how many arrive.
+/// Sends `count` UDP packets from one node's address to another's, and returns how many arrive.
 fn arrive(from: usize, to: usize, count: usize) -> usize {
-    let sender = UdpSocket::bind((host(from), 0)).expect("an address of loopback");
-    let receiver = UdpSocket::bind((host(to), 0)).expect("an address of loopback");
-    let address = receiver.local_addr().expect("it is bound");
-    receiver.set_read_timeout(Some(Duration::from_millis(50))).expect("a timeout");
-    // Loopback delivers before sending returns, so what has not come by then is lost.
+    let sender = UdpSocket::bind((host(from), 0)).expect("failed to bind the sender");
+    let receiver = UdpSocket::bind((host(to), 0)).expect("failed to bind the receiver");
+    let address = receiver.local_addr().expect("the receiver is bound");
+    receiver.set_read_timeout(Some(Duration::from_millis(50))).expect("failed to set the read timeout");
+    // Loopback delivers a packet before the send returns, so one that has not arrived by then was
+    // dropped.
     (0..count)
         .filter(|_| {
-            sender.send_to(b"x", address).expect("sending is not refused");
+            sender.send_to(b"x", address).expect("failed to send the packet");
             receiver.recv(&mut [0]).is_ok()
         })
         .count()
@@ -40,13 +41,13 @@ fn about_as_many_packets_are_lost_as_is_said() {
     within(|net| {
         net.lossy(20);
         let lost = 400 - arrive(0, 1, 400);
-        assert!((40..=120).contains(&lost), "{lost} of 400 were lost"); // 5 deviations
+        assert!((40..=120).contains(&lost), "{lost} of 400 were lost"); // 5 standard deviations
     });
 }
 
 #[test(needs(NETWORK))]
 fn nothing_outside_is_changed() {
-    let networks = || fs::read_link("/proc/thread-self/ns/net").expect("a network");
+    let networks = || fs::read_link("/proc/thread-self/ns/net").expect("failed to read the network namespace");
     let before = networks();
     let mut inside = None;
     within(|net| {

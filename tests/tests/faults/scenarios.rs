@@ -1,4 +1,5 @@
-//! What may happen to a cluster under load, and what must be so after it: real processes.
+//! Injects faults into real clusters under load, and checks that they converge afterwards without
+//! losing data.
 
 use rustix::process::Signal;
 use std::path::Path;
@@ -13,7 +14,7 @@ fn all_answered(ended: &tests::scenario::Ended) {
     for summary in [&ended.sloppy, &ended.strict] {
         for kind in ["get", "put", "delete"] {
             let counts = summary.of_kind(kind);
-            assert!(counts.ok > 20, "too few to say anything\n{summary}");
+            assert!(counts.ok > 20, "too few successful operations\n{summary}");
             assert_eq!(counts.failed + counts.indeterminate, 0, "{kind}s failed\n{summary}");
         }
     }
@@ -47,7 +48,7 @@ fn with_two_of_three_killed_sloppy_goes_on_and_strict_refuses_in_words() {
     scenario.cluster.nodes[1].kill();
     scenario.cluster.nodes[2].kill();
     let cluster = &scenario.cluster;
-    eventually("a strict put to be refused at once", || {
+    eventually("a strict put to be rejected immediately", || {
         let put = ["put", "-k", "strict", "refused", "v", "--blind"];
         let put = run(cluster.kvctl_via(0, &put));
         let said = text(&put.stderr);
@@ -61,7 +62,7 @@ fn with_two_of_three_killed_sloppy_goes_on_and_strict_refuses_in_words() {
     }
     (0..20).for_each(|i| scenario.put_besides(&format!("alone{i}")));
     scenario.pass(100);
-    // Whoever is left is not to be stopped, though all that R and W need is gone already.
+    // The last node is not safe to stop, even though the quorums are already lost.
     let cluster = &scenario.cluster;
     cluster.wait_until_up(0, &["n1"]);
     let check = run(cluster.kvctl_via(0, &["check", "--require", "safe-to-stop:n1"]));
@@ -101,14 +102,14 @@ fn a_node_that_keeps_hints_is_killed_while_it_hands_them_over() {
     scenario.cluster.nodes[2].kill();
     scenario.pass(800);
     let cluster = &scenario.cluster;
-    eventually("n1 to keep something for n3", || (kept(cluster, "n1", "n3") > 0).then_some(()));
+    eventually("n1 to store hints for n3", || (kept(cluster, "n1", "n3") > 0).then_some(()));
     ok(cluster.kvctl_via(0, &["hints", "pause", "--node", "n1"]));
     scenario.cluster.nodes[2].start();
     let cluster = &scenario.cluster;
     cluster.wait_until_up(0, &["n1", "n2", "n3"]);
     let before = kept(cluster, "n1", "n3");
     ok(cluster.kvctl_via(0, &["hints", "resume", "--node", "n1"]));
-    let left = eventually("a hint to be handed over", || {
+    let left = eventually("a hint to be delivered", || {
         let left = kept(cluster, "n1", "n3");
         (left < before).then_some(left)
     });
@@ -120,7 +121,7 @@ fn a_node_that_keeps_hints_is_killed_while_it_hands_them_over() {
     scenario.end();
 }
 
-/// Keys that one node keeps for another.
+/// Returns the number of hints that `node` stores for `target`.
 fn kept(cluster: &Cluster, node: &str, target: &str) -> u64 {
     let listed = run(cluster.kvctl_via(0, &["hints", "list", "--node", node, "-o", "json"]));
     let listed: serde_json::Value = serde_json::from_slice(&listed.stdout).unwrap();
@@ -143,8 +144,8 @@ fn a_node_is_wiped() {
 
 #[test(long)]
 fn a_node_is_put_back_from_an_older_copy() {
-    // No deletes: what was deleted and reaped since the copy was made is back with it, as a write
-    // that this node alone has.
+    // Use no deletes. If a key was deleted and its tombstone collected after the copy was made, the
+    // copy resurrects it as a write that only this node has.
     let change = |options| Options { delete_percent: 0, ..options };
     let mut scenario = Scenario::start_with(3, change);
     let data = scenario.cluster.nodes[1].data_dir.clone();
@@ -185,9 +186,9 @@ fn copy_dir(from: &Path, to: &Path) {
     }
 }
 
-// === in a network of their own ===
+// === network faults ===
 
-/// Load on nodes in a private network.
+/// Starts a scenario in a private network.
 fn start_in(net: &Net, nodes: usize) -> Scenario {
     Scenario::on(net.cluster_with(nodes, tests::scenario::prepare), |options| options)
 }
@@ -199,7 +200,7 @@ fn halves_are_cut_apart_and_both_take_writes() {
         scenario.put_besides("both");
         net.split(&[0, 1], &[2, 3]);
         for (via, value) in [(0, "one side"), (2, "the other")] {
-            // Two nodes are W of any key, whichever are its homes.
+            // Any two nodes can meet W for any key, whichever nodes are its primaries.
             eventually("a write on each side", || {
                 let put = ["put", "both", value, "--blind", "--w", "2"];
                 run(scenario.cluster.kvctl_via(via, &put)).status.success().then_some(())
@@ -208,7 +209,7 @@ fn halves_are_cut_apart_and_both_take_writes() {
         scenario.pass(800);
         net.heal();
         scenario.pass(200);
-        eventually("both values on every side", || {
+        eventually("both values to be readable after healing", || {
             let got =
                 run(scenario.cluster.kvctl_via(3, &["get", "both", "--r", "3", "-o", "json"]));
             let got: serde_json::Value = serde_json::from_slice(&got.stdout).ok()?;

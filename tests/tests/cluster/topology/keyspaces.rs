@@ -1,4 +1,4 @@
-//! Keyspaces that are dropped and made again.
+//! Dropping and recreating keyspaces.
 
 use proto::v1::ErrorCode;
 use tests::eventually;
@@ -41,7 +41,7 @@ fn a_keyspace_is_dropped_while_its_partitions_move() {
         assert_eq!(code(&gone), ErrorCode::KeyspaceUnknown, "{gone}");
     }
     let mut last = None;
-    eventually("nothing of it on any disk", || {
+    eventually("the dropped keyspace to be removed from every disk", || {
         let records = records(&cluster, &client)?;
         let gone = records.values().sum::<u64>() == 40 * 3;
         if last.as_ref() != Some(&records) {
@@ -52,7 +52,8 @@ fn a_keyspace_is_dropped_while_its_partitions_move() {
     });
 }
 
-/// Who leaves holds a part of what nobody needs any more, and leaves all the same.
+/// The leaving node still stores data of the dropped keyspace, which must not prevent it from
+/// leaving.
 #[test]
 fn a_node_leaves_while_a_keyspace_is_dropped() {
     let mut cluster = Cluster::start_with(4, prepare);
@@ -68,7 +69,7 @@ fn a_node_leaves_while_a_keyspace_is_dropped() {
     all_there(&cluster, "default", 40, "v", 3);
 }
 
-/// Nothing moves over it, so it is settled at once.
+/// Dropping a keyspace needs no transfers, so the layout settles immediately.
 #[test]
 fn a_keyspace_dropped_in_an_idle_cluster_is_gone_from_every_disk() {
     let cluster = Cluster::start_with(3, prepare);
@@ -77,15 +78,15 @@ fn a_keyspace_dropped_in_an_idle_cluster_is_gone_from_every_disk() {
         let name = format!("doomed-{round}");
         ok(cluster.kvctl(&["keyspaces", "create", &name]));
         put_all(&cluster, &client, &name, 20, "v");
-        wait_until_settled(&cluster, "it", |layout| layout.keyspaces.len() == 2);
+        wait_until_settled(&cluster, "the new keyspace", |layout| layout.keyspaces.len() == 2);
         ok(cluster.kvctl(&["keyspaces", "delete", &name, "--yes", "--force=data-loss"]));
-        eventually(&format!("nothing of {name} on any disk"), || {
+        eventually(&format!("{name} to be removed from every disk"), || {
             (records(&cluster, &client)?.values().sum::<u64>() == 0).then_some(())
         });
     }
 }
 
-/// A name that is used again stands for another keyspace.
+/// A reused name refers to a different keyspace.
 #[test]
 fn a_keyspace_made_anew_is_empty() {
     let cluster = Cluster::start_with(3, prepare);
@@ -94,17 +95,17 @@ fn a_keyspace_made_anew_is_empty() {
         ok(cluster.kvctl(&["keyspaces", "create", "again"]));
         for i in 0..40 {
             let found = get(&cluster, &client, "again", &key(i), Some(3)).unwrap();
-            assert!(found.is_empty(), "round {round}: {} of the one before is there", key(i));
+            assert!(found.is_empty(), "round {round}: {} from the dropped keyspace is visible", key(i));
         }
         put_all(&cluster, &client, "again", 40, "v");
         ok(cluster.kvctl(&["keyspaces", "delete", "again", "--yes", "--force=data-loss"]));
     }
 }
 
-/// Nobody takes what is put there for what is left of the one before.
+/// Writes to the new keyspace must not be mistaken for leftovers of the dropped one.
 #[test]
 fn a_keyspace_made_anew_keeps_what_is_put() {
-    // No comparison brings back what a node took away.
+    // Disable anti-entropy, so that it cannot restore data that a node wrongly deleted.
     let cluster = Cluster::start_with(3, |node| node.env.push(("KVD_REPAIR_EVERY", "off".into())));
     let client = cluster.client(0);
     ok(cluster.kvctl(&["keyspaces", "create", "again"]));
@@ -117,7 +118,7 @@ fn a_keyspace_made_anew_keeps_what_is_put() {
             let value = b"v".to_vec();
             put(&cluster, &client, "again", (&new(i), value), Some(3)).unwrap();
         }
-        wait_until_settled(&cluster, "it", |layout| layout.keyspaces.len() == 2);
+        wait_until_settled(&cluster, "the recreated keyspace", |layout| layout.keyspaces.len() == 2);
         for (i, on) in (0..30).flat_map(|i| ["n1", "n2", "n3"].map(|on| (i, on))) {
             let copy = cluster.copy_in("again", 0, on, new(i).as_bytes());
             assert!(!copy.clock.is_empty(), "{on} has lost {}, which it acknowledged", new(i));

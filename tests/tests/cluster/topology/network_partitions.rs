@@ -11,7 +11,8 @@ use tests::topology::{
 };
 use tests::{eventually, net};
 
-/// Who made the change was cut off, and died having told nobody.
+/// The node that applied the change was partitioned, and crashed before it could propagate the
+/// change.
 #[test(needs(NETWORK))]
 fn a_change_that_only_a_dead_node_knows_takes_effect_when_it_is_back() {
     net::within(|net| {
@@ -23,10 +24,10 @@ fn a_change_that_only_a_dead_node_knows_takes_effect_when_it_is_back() {
         let kept = try_apply_as("kept", &cluster, &alone, &kept, &["minority"]).unwrap();
         cluster.nodes[3].kill();
         cluster.wait_until_up(0, &["n1", "n2", "n3"]);
-        assert!(op(&cluster, &one, "kept").is_none(), "nobody has heard of it");
+        assert!(op(&cluster, &one, "kept").is_none(), "no other node may know the operation");
         exits(&run(cluster.kvctl_via(0, &["ops", "wait", "kept", "--timeout", "30s"])), 3);
         let other = change(&cluster, &one, vec![reweight("n2", 2)]);
-        // Not before: what a dead process had sent its system goes on sending.
+        // Heal only now, because the kernel keeps retransmitting data that a dead process had sent.
         net.heal();
         cluster.nodes[3].start();
         wait_until_settled(&cluster, "both changes", |layout| {
@@ -40,8 +41,8 @@ fn a_change_that_only_a_dead_node_knows_takes_effect_when_it_is_back() {
     });
 }
 
-/// Killed at any moment of an apply, a node has stored the change or has not, and all others come to
-/// say the same.
+/// Whenever a node is killed during an apply, it has either persisted the change or not, and all
+/// other nodes eventually agree with it.
 #[test(long)]
 fn a_change_whose_coordinator_is_killed_over_it_is_made_everywhere_or_nowhere() {
     let mut cluster = Cluster::start_with(4, prepare);
@@ -57,25 +58,26 @@ fn a_change_whose_coordinator_is_killed_over_it_is_made_everywhere_or_nowhere() 
             let (wanted, name) = (wanted.clone(), name.clone());
             std::thread::spawn(move || apply_at(&address, &name, &wanted))
         };
-        // Chance is what this is about: nothing waits for it.
+        // The delay varies the moment of the crash. It does not synchronize anything.
         std::thread::sleep(Duration::from_millis(delay_ms));
         cluster.nodes[3].kill();
         let answered = asking.join().unwrap();
         cluster.nodes[3].start();
         wait_until_all_up(&cluster);
-        let after = wait_until_settled(&cluster, "it or not", |_| true);
+        let after = wait_until_settled(&cluster, "or without the change", |_| true);
         let is_made = weight(&after, "n1") == weight_now;
-        assert!(is_made || !answered, "an answered change is gone: {name}");
+        assert!(is_made || !answered, "an acknowledged change was lost: {name}");
         made += u32::from(is_made);
         for via in 0..4 {
             let waited = run(cluster.kvctl_via(via, &["ops", "wait", &name, "--timeout", "60s"]));
             exits(&waited, if is_made { 0 } else { 3 });
         }
     }
-    eprintln!("{made} of 6 were made");
+    eprintln!("{made} of 6 changes were applied");
 }
 
-/// Asks one node alone to apply a plan, on a runtime of its own. Whether it said that it did.
+/// Applies a plan through a single node on a separate runtime, and returns whether the node
+/// acknowledged it.
 fn apply_at(address: &str, op_id: &str, plan: &Plan) -> bool {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
@@ -93,7 +95,7 @@ fn apply_at(address: &str, op_id: &str, plan: &Plan) -> bool {
     })
 }
 
-/// Both sides of a cut change the same things, and other things.
+/// Both sides of a partition make conflicting and non-conflicting changes.
 #[test(needs(NETWORK))]
 fn changes_that_contradict_each_other_across_a_cut_end_as_one() {
     net::within(|net| {
@@ -114,19 +116,19 @@ fn changes_that_contradict_each_other_across_a_cut_end_as_one() {
         let theirs = try_apply(&cluster, &there, &theirs, &["minority"]).unwrap();
         net.heal();
         for (op, told) in [(&ours, &there), (&theirs, &here)] {
-            eventually("the other side to hear of it", || {
+            eventually("the other side to learn of the operation", || {
                 tests::topology::op(&cluster, told, &op.id)
             });
         }
         for op in [&ours, &theirs] {
             wait_until_done(&cluster, &here, &op.id);
         }
-        let one = wait_until_settled(&cluster, "all that does not contradict", |layout| {
+        let one = wait_until_settled(&cluster, "all non-conflicting changes", |layout| {
             let default = layout.keyspaces.iter().find(|it| it.name == "default").unwrap();
             let same = [3, 5].contains(&weight(layout, "n1"));
             same && has_member(layout, "n5") && (default.r, default.w) == (3, 1)
         });
-        eprintln!("n1 weighs {}", weight(&one, "n1"));
+        eprintln!("n1 has weight {}", weight(&one, "n1"));
         wait_until_all_up(&cluster);
         all_there(&cluster, "default", 30, "v", 3);
     });

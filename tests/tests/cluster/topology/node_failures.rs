@@ -22,14 +22,14 @@ fn a_joiner_that_dies_for_good_is_removed() {
     let mut dead = scenario.cluster.forget("n4");
     scenario.cluster.wait_until_up(0, &["n1", "n2", "n3"]);
     let plan = plan(&scenario.cluster, &client, vec![remove("n4", true)]);
-    assert_eq!(plan.forces, [""; 0], "W others have all it acknowledged: {:?}", plan.warnings);
+    assert_eq!(plan.forces, [""; 0], "other nodes have all of its acknowledged writes: {:?}", plan.warnings);
     let removed = try_apply(&scenario.cluster, &client, &plan, &[]).unwrap();
     throttle(&scenario.cluster, &client, 0);
     for op in [&removed, &added] {
         wait_until_done(&scenario.cluster, &client, &op.id);
     }
     wait_until_settled(&scenario.cluster, "three nodes", |layout| layout.members.len() == 3);
-    dead.try_start(); // it may have ended by then
+    dead.try_start(); // the node may exit during startup
     assert_eq!(dead.wait_for_end().code(), Some(0), "{}", dead.log());
     scenario.pass(50);
     all_answered(&scenario.end());
@@ -47,19 +47,19 @@ fn an_old_owner_that_dies_for_good_is_removed() {
     drop(scenario.cluster.forget("n1"));
     scenario.cluster.wait_until_up(0, &["n2", "n3", "n4"]);
     let plan = plan(&scenario.cluster, &client, vec![remove("n1", true)]);
-    assert_eq!(plan.forces, [""; 0], "W others have all it acknowledged: {:?}", plan.warnings);
+    assert_eq!(plan.forces, [""; 0], "other nodes have all of its acknowledged writes: {:?}", plan.warnings);
     let removed = try_apply(&scenario.cluster, &client, &plan, &[]).unwrap();
     throttle(&scenario.cluster, &client, 0);
     for op in [&removed, &added] {
         wait_until_done(&scenario.cluster, &client, &op.id);
     }
     let three = |layout: &LayoutView| layout.members.len() == 3 && !has_member(layout, "n1");
-    wait_until_settled(&scenario.cluster, "n4 in the place of n1", three);
+    wait_until_settled(&scenario.cluster, "n4 instead of n1", three);
     scenario.pass(50);
     all_answered(&scenario.end());
 }
 
-/// A node that is leaving dies for good on its way: removed a second time, as dead.
+/// A node fails permanently while it is leaving, and is removed a second time as a dead node.
 #[test(long)]
 fn a_leaver_that_dies_for_good_is_removed() {
     let mut scenario = slow(4, (3, 2, 2));
@@ -79,7 +79,7 @@ fn a_leaver_that_dies_for_good_is_removed() {
     all_answered(&scenario.end());
 }
 
-/// Nobody asks for anything while it leaves, so nothing delays its end.
+/// There are no requests while the node leaves, so nothing delays its exit.
 #[test(long)]
 fn who_leaves_an_idle_cluster_has_told_the_others_that_it_has() {
     let mut cluster = Cluster::start_with(5, prepare);
@@ -93,12 +93,12 @@ fn who_leaves_an_idle_cluster_has_told_the_others_that_it_has() {
     wait_until_settled(&cluster, "three nodes", |layout| layout.members.len() == 3);
 }
 
-/// With `--w 1` a write may be on one node alone. It counts like any other: a copy that has not got it
-/// is none, and a plan that takes this node away says so.
+/// With `--w 1`, a write may exist on a single node. Transfers must still include it, and a plan
+/// that removes that node must warn about losing it.
 #[test(long)]
 fn what_one_node_alone_acknowledged_is_found_after_a_join_and_named_in_a_plan() {
     const KEYS: usize = 200;
-    // Nothing but the moves brings anybody what it lacks.
+    // Anti-entropy is off, so only transfers can copy data.
     let mut cluster = Cluster::blank_with(3, |node| {
         node.env.push(("KVD_REPAIR_EVERY", "off".into()));
     });
@@ -114,7 +114,7 @@ fn what_one_node_alone_acknowledged_is_found_after_a_join_and_named_in_a_plan() 
         put(&cluster, &client, "both", (&key(i), b"v".to_vec()), Some(1)).unwrap();
     }
     ok(cluster.kvctl_via(1, &["hints", "drop", "--for", "n1", "--node", "n2", "--yes"]));
-    eventually("no hint to be left", || {
+    eventually("all hints to be dropped", || {
         let list = ["hints", "list", "--node", "n2", "-o", "json"];
         let hints = json(&ok(cluster.kvctl_via(1, &list)));
         hints["data"].as_array()?.iter().all(|hint| hint["keys"] == "0").then_some(())
@@ -122,11 +122,11 @@ fn what_one_node_alone_acknowledged_is_found_after_a_join_and_named_in_a_plan() 
     cluster.nodes[0].start();
     cluster.wait_until_up(1, &["n1", "n2"]);
 
-    // Were it to die now, all of it would go with it.
+    // If n2 failed now, all of this data would be lost.
     cluster.nodes[1].kill();
     let client = cluster.client(0);
     let replaced = || vec![replace("n2", &cluster.nodes[2], true)];
-    let lossy = eventually("n2 to be away", || try_plan(&cluster, &client, replaced()).ok());
+    let lossy = eventually("n2 to be down", || try_plan(&cluster, &client, replaced()).ok());
     assert_eq!(lossy.forces, ["data-loss"], "{:?}", lossy.warnings);
     let of_both = lossy.losses.iter().find(|loss| loss.keyspace == "both").unwrap();
     assert_eq!((of_both.partitions, of_both.thin), (0, 256), "{:?}", lossy.warnings);
@@ -139,19 +139,19 @@ fn what_one_node_alone_acknowledged_is_found_after_a_join_and_named_in_a_plan() 
     wait_until_done(&cluster, &client, &added.id);
     all_found(&cluster, KEYS);
 
-    // Once all have compared, nothing goes with it.
+    // After anti-entropy has run, removing n2 loses nothing.
     ok(cluster.kvctl(&["repair", "start"]));
-    eventually("n1 to be known to lack nothing", || {
+    eventually("n1 to be reported as in sync", || {
         let hints = json(&ok(cluster.kvctl(&["hints", "list", "-o", "json"])));
         hints["data"].as_array()?.is_empty().then_some(())
     });
     cluster.nodes[1].kill();
     let removed = || vec![remove("n2", true)];
-    let plan = eventually("n2 to be away", || try_plan(&cluster, &client, removed()).ok());
+    let plan = eventually("n2 to be down", || try_plan(&cluster, &client, removed()).ok());
     assert_eq!(plan.forces, [""; 0], "{:?}", plan.warnings);
 }
 
-/// Of the keyspace `both`, whichever node is asked.
+/// Asserts that every key in the keyspace `both` can be read, rotating through the nodes.
 fn all_found(cluster: &Cluster, count: usize) {
     let clients: Vec<Client> = (0..cluster.nodes.len()).map(|via| cluster.client(via)).collect();
     let is_missed = |i: &usize| {
@@ -159,10 +159,10 @@ fn all_found(cluster: &Cluster, count: usize) {
         found != [b"v".to_vec()]
     };
     let missed: Vec<usize> = (0..count).filter(is_missed).collect();
-    assert!(missed.is_empty(), "R+W>N, and {} of {count} are not found", missed.len());
+    assert!(missed.is_empty(), "{} of {count} keys are missing although R + W > N", missed.len());
 }
 
-/// An owner is killed while copies move, and comes back.
+/// Kills a source replica during rebalancing and restarts it later.
 fn an_owner_is_killed_and_comes_back(nodes: usize, quorum: (u32, u32, u32)) -> Ended {
     let mut scenario = slow(nodes, quorum);
     let new = scenario.cluster.more();
@@ -187,11 +187,12 @@ fn five_three_three_while_an_owner_is_killed() {
 
 #[test(long)]
 fn two_two_one_while_an_owner_is_killed() {
-    // R = N: gets of what the dead one holds fail while it is dead. What is answered is right.
+    // With R = N, gets of the dead node's keys fail while it is down. Successful responses must
+    // still be correct.
     an_owner_is_killed_and_comes_back(3, (2, 2, 1));
 }
 
-/// W = N: a dead owner holds the change up, and nothing else.
+/// With W = N, a dead replica delays the change but has no other effect on it.
 #[test(long)]
 fn three_one_three_while_an_owner_is_killed() {
     an_owner_is_killed_and_comes_back(3, (3, 1, 3));

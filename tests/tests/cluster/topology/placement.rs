@@ -9,7 +9,7 @@ use tests::topology::{
     wait_until_settled,
 };
 
-/// With one copy of everything five nodes are enough for it.
+/// With N = 1, five nodes are enough to trigger a partition split.
 #[test(long)]
 fn the_ring_is_cut_finer_under_load() {
     let mut scenario = slow(4, (1, 1, 1));
@@ -20,7 +20,7 @@ fn the_ring_is_cut_finer_under_load() {
     let wanted = plan(&scenario.cluster, &client, vec![joins]);
     assert_eq!((wanted.partition_bits_before, wanted.partition_bits_after), (8, 9));
     let added = try_apply(&scenario.cluster, &client, &wanted, &[]).unwrap();
-    // Who is away meanwhile comes back to a ring that is finer than its own.
+    // A node that is down during the split returns to a ring with more partitions than its own.
     wait_until_percent(&scenario.cluster, &client, &added.id, 25);
     assert!(scenario.cluster.nodes[1].stop().success());
     scenario.cluster.nodes[1].start();
@@ -48,7 +48,8 @@ fn copies_follow_the_zones() {
     let first = layout(&cluster, &client).unwrap();
     assert_eq!((first.spread, fewest_zones(&first, 3)), (3, 3));
 
-    // n6 goes from c to a: n3 alone is left in c, and gets a copy of everything.
+    // n6 moves from zone c to zone a. n3 is then the only node in c, and gets a copy of every
+    // partition.
     let wanted = plan(&cluster, &client, vec![rezone("n6", "a")]);
     assert!(wanted.zones_distinct && wanted.copies_moved > 0, "{wanted:#?}");
     let moved = try_apply(&cluster, &client, &wanted, &[]).unwrap();
@@ -61,11 +62,11 @@ fn copies_follow_the_zones() {
     all_there(&cluster, "default", 40, "v", 3);
     for i in 0..40 {
         let copy = cluster.copy(1, "n3", key(i).as_bytes());
-        assert!(!copy.clock.is_empty(), "n3 has {}", key(i));
+        assert!(!copy.clock.is_empty(), "n3 is missing {}", key(i));
     }
 
-    // Zone c goes, with its node or without it: the plan says that copies are in fewer zones than
-    // they were to be.
+    // Whether zone c's last node is removed or moved, the plan warns that replicas will span fewer
+    // zones than configured.
     for one_zone_less in [remove("n3", false), rezone("n3", "b")] {
         let wanted = plan(&cluster, &client, vec![one_zone_less]);
         assert!(wanted.warnings.iter().any(|it| it.contains("zones")), "{:?}", wanted.warnings);
@@ -91,7 +92,7 @@ fn a_node_goes_on_at_another_address() {
     put_all(&cluster, &client, "default", 40, "w");
     let set = ["nodes", "set", "n3", "--address", &address, "--yes", "--timeout", "60s"];
     exits(&run(cluster.kvctl_via(0, &set)), 0);
-    let settled = wait_until_settled(&cluster, "n3 there", |layout| {
+    let settled = wait_until_settled(&cluster, "n3 at its new address", |layout| {
         layout.members.iter().any(|it| it.name == "n3" && it.address == address)
     });
     assert_eq!(settled.members.len(), 3);
@@ -100,7 +101,7 @@ fn a_node_goes_on_at_another_address() {
         let value = b"w".to_vec();
         put(&cluster, &cluster.client(via), "default", ("all", value), Some(3)).unwrap();
     }
-    // All of it after a restart of everybody else too.
+    // The new address also survives a restart of the other nodes.
     for at in 0..2 {
         cluster.nodes[at].kill();
         cluster.nodes[at].start();

@@ -22,7 +22,7 @@ fn at_the_bound_of_open_layouts_a_change_is_refused_and_a_removal_goes() {
     cluster.wait_until_up(0, &["n1", "n2", "n3"]);
     let mut ops = Vec::new();
     let refused = loop {
-        assert!(ops.len() < 20, "there is no bound");
+        assert!(ops.len() < 20, "the number of active layouts is not limited");
         let wanted = vec![reweight("n1", ops.len() as u32 % 2 + 2)];
         let wanted = plan(&cluster, &client, wanted);
         match try_apply(&cluster, &client, &wanted, &[]) {
@@ -30,7 +30,7 @@ fn at_the_bound_of_open_layouts_a_change_is_refused_and_a_removal_goes() {
             Err(refused) => break refused,
         }
     };
-    assert_eq!(ops.len(), 15, "with the one they all come from 16");
+    assert_eq!(ops.len(), 15, "the limit is 16 layouts, including the original");
     assert_eq!(code(&refused), ErrorCode::PlanRefused, "{refused}");
     let told = detail(&refused).unwrap();
     let told = format!("{}; {}; {}", told.what, told.why, told.advice);
@@ -39,7 +39,7 @@ fn at_the_bound_of_open_layouts_a_change_is_refused_and_a_removal_goes() {
     let set = run(cluster.kvctl_via(0, &set));
     exits(&set, 8);
     assert!(text(&set.stderr).contains("kvctl ops list"), "{}", text(&set.stderr));
-    // Whoever looks there is told whom it waits for.
+    // The operation list shows which node the operations are waiting for.
     let listed = json(&ok(cluster.kvctl_via(0, &["ops", "list", "-o", "json"])));
     let open = listed["data"].as_array().unwrap().iter().filter(|op| op["ended_at"].is_null());
     let waits_for_n4 = |op: &Value| {
@@ -48,11 +48,11 @@ fn at_the_bound_of_open_layouts_a_change_is_refused_and_a_removal_goes() {
         unheard.iter().any(|it| it == "n4") || stuck.iter().any(|it| it["from"] == "n4")
     };
     assert!(open.clone().count() > 0 && open.clone().any(waits_for_n4), "{listed:#}");
-    // A way out of it: a removal goes.
+    // A removal is still accepted, so that the operator can resolve the situation.
     let removal = plan(&cluster, &client, vec![remove("n3", false)]);
     let removal = try_apply(&cluster, &client, &removal, &[]).unwrap();
     all_there_through(&cluster, &client, 30);
-    eventually("n3 to have given all away", || {
+    eventually("n3 to transfer all of its data", || {
         (*records(&cluster, &client)?.get("n3")? == 0).then_some(())
     });
     cluster.nodes[3].start();
@@ -66,7 +66,7 @@ fn at_the_bound_of_open_layouts_a_change_is_refused_and_a_removal_goes() {
     all_there(&cluster, "default", 30, "v", 3);
 }
 
-/// The same, but the member that is down stays away: its removal is what ends it.
+/// The member that blocks the active layouts stays down, and removing it lets them complete.
 #[test(long)]
 fn at_the_bound_of_open_layouts_the_dead_node_they_wait_for_is_removed() {
     let mut cluster = Cluster::start_with(4, prepare);
@@ -100,16 +100,16 @@ fn what_cannot_be_is_refused_and_what_is_said_twice_is_done_once() {
     let client = cluster.client(0);
     let refused = |changes| code(&try_plan(&cluster, &client, changes).unwrap_err());
     assert_eq!(refused(vec![remove("n3", false)]), ErrorCode::PlanRefused, "fewer nodes than N");
-    assert_eq!(refused(vec![tune("default", 4, 2, 2)]), ErrorCode::PlanRefused, "N above nodes");
-    assert_eq!(refused(vec![tune("default", 3, 4, 2)]), ErrorCode::ArgumentInvalid, "R above N");
+    assert_eq!(refused(vec![tune("default", 4, 2, 2)]), ErrorCode::PlanRefused, "N exceeds the node count");
+    assert_eq!(refused(vec![tune("default", 3, 4, 2)]), ErrorCode::ArgumentInvalid, "R exceeds N");
     assert_eq!(refused(vec![remove("n9", false)]), ErrorCode::NodeUnknown);
     assert_eq!(refused(vec![reweight("n9", 2)]), ErrorCode::NodeUnknown);
     assert_eq!(refused(vec![drop_keyspace("none")]), ErrorCode::KeyspaceUnknown);
-    assert_eq!(refused(vec![remove("n3", true)]), ErrorCode::PlanRefused, "it is up");
+    assert_eq!(refused(vec![remove("n3", true)]), ErrorCode::PlanRefused, "the node is up");
     assert_eq!(refused(Vec::new()), ErrorCode::ArgumentInvalid);
     let taken = add(&cluster.nodes[1], "", 0);
-    assert_eq!(refused(vec![taken]), ErrorCode::ClusterExists, "it is a member");
-    // The same as a script meets them.
+    assert_eq!(refused(vec![taken]), ErrorCode::ClusterExists, "the node is already a member");
+    // The same errors through kvctl, as exit codes.
     for (args, exit) in [
         (&["nodes", "remove", "n3"][..], 8),
         (&["nodes", "remove", "n9"], 3),
@@ -126,7 +126,7 @@ fn what_cannot_be_is_refused_and_what_is_said_twice_is_done_once() {
     let before = layout(&cluster, &client).unwrap();
     assert_eq!(before.members.len(), 3);
 
-    // Another change in between: it is said that there was, and nothing is done.
+    // After an intervening change, the plan is rejected as stale and nothing is applied.
     let dir = cluster.dir().to_owned();
     let file = dir.join("plan.json");
     let file = file.to_str().unwrap();
@@ -147,60 +147,61 @@ fn what_cannot_be_is_refused_and_what_is_said_twice_is_done_once() {
     let apply = run(cluster.kvctl(&["plan", "apply", file, "--yes"]));
     exits(&apply, 4);
     let said = text(&apply.stderr);
-    assert!(said.contains("PLAN_STALE") && said.contains("n2"), "it says what differs: {said}");
+    assert!(said.contains("PLAN_STALE") && said.contains("n2"), "the error must name the difference: {said}");
     wait_until_done(&cluster, &client, &done.id);
-    let same = wait_until_settled(&cluster, "n2 alone", |layout| weight(layout, "n2") == 2);
+    let same = wait_until_settled(&cluster, "only n2 reweighted", |layout| weight(layout, "n2") == 2);
     assert_eq!(weight(&same, "n1"), 1);
 
-    // Said twice, by anybody, under way or done: one operation.
+    // Repeating a request through any node, during or after the operation, does not create a second
+    // one.
     let wanted = plan(&cluster, &client, vec![reweight("n1", 3)]);
     let first = try_apply_as("once", &cluster, &client, &wanted, &[]).unwrap();
     let again = try_apply_as("once", &cluster, &cluster.client(2), &wanted, &[]).unwrap();
     assert_eq!(first.id, again.id);
     wait_until_done(&cluster, &client, "once");
     let two = cluster.client(1);
-    eventually("n2 to say that it is done", || {
+    eventually("n2 to report the operation as done", || {
         let later = try_apply_as("once", &cluster, &two, &wanted, &[]).unwrap();
         assert_eq!(later.id, first.id);
         (later.state() == OpState::Done).then_some(())
     });
-    let once = wait_until_settled(&cluster, "n1 too", |layout| weight(layout, "n1") == 3);
+    let once = wait_until_settled(&cluster, "n1 reweighted too", |layout| weight(layout, "n1") == 3);
     assert_eq!(
         once.layout.as_ref().unwrap().depth,
         same.layout.as_ref().unwrap().depth + 1,
-        "one layout more"
+        "exactly one layout must be added"
     );
     let over = try_plan(&cluster, &client, vec![cancel(&done)]).unwrap_err();
-    assert_eq!(code(&over), ErrorCode::PlanRefused, "it is done: {over}");
+    assert_eq!(code(&over), ErrorCode::PlanRefused, "a finished operation cannot be cancelled: {over}");
 }
 
-/// What cannot be, or is something else than it seems, is said before anything moves.
+/// Impossible or ambiguous changes are reported before any data is transferred.
 #[test]
 fn what_cannot_be_is_refused_and_what_is_known_is_shown_before_anything_moves() {
     let mut cluster = Cluster::start_with(3, prepare);
     let client = cluster.client(0);
     let nowhere = try_plan(&cluster, &client, vec![spread(3)]).unwrap_err();
-    assert_eq!(code(&nowhere), ErrorCode::PlanRefused, "all are in one zone: {nowhere}");
+    assert_eq!(code(&nowhere), ErrorCode::PlanRefused, "all nodes are in one zone: {nowhere}");
     let new = cluster.more();
     let added = plan(&cluster, &client, vec![add(&cluster.nodes[new], "", 0)]);
     let shown = added.nodes.iter().find(|it| it.node == cluster.nodes[new].name).unwrap();
-    assert!(shown.disk_ratio_after > 0.0, "it is not a member, and was asked: {shown:?}");
+    assert!(shown.disk_ratio_after > 0.0, "the plan must query the new node's disk: {shown:?}");
 
     let heavier = plan(&cluster, &client, vec![reweight("n1", 2)]);
     let mine = try_apply_as("mine", &cluster, &client, &heavier, &[]).unwrap();
     wait_until_done(&cluster, &client, &mine.id);
     let other = plan(&cluster, &client, vec![reweight("n2", 2)]);
     let taken = try_apply_as("mine", &cluster, &client, &other, &[]).unwrap_err();
-    assert_eq!(code(&taken), ErrorCode::PlanRefused, "its name is another's: {taken}");
+    assert_eq!(code(&taken), ErrorCode::PlanRefused, "the operation ID is already in use: {taken}");
     let again = try_apply_as("mine", &cluster, &client, &heavier, &[]).unwrap();
     assert_eq!(again.id, mine.id);
 
     ok(cluster.kvctl(&["keyspaces", "create", "logs"]));
     let ops = text(&ok(cluster.kvctl(&["ops", "list"])));
-    assert!(ops.contains("keyspace logs"), "a keyspace is a change like any other: {ops}");
+    assert!(ops.contains("keyspace logs"), "creating a keyspace must be listed as an operation: {ops}");
 }
 
-/// A command that is said again while the first is still being answered, through the same node.
+/// A command is repeated through the same node while the first request is still in flight.
 #[test]
 fn an_operation_asked_for_twice_at_once_is_one() {
     let cluster = Cluster::start_with(3, prepare);

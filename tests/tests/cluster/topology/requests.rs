@@ -1,4 +1,4 @@
-//! Requests to a node that is drained, and to one that has just come.
+//! Requests to drained nodes and to nodes that have just joined.
 
 use proto::v1::{DeleteRequest, ErrorCode, OpsAction};
 use tests::eventually;
@@ -27,17 +27,17 @@ fn a_drained_node_takes_no_requests_and_stays_a_replica() {
     assert_eq!(code(&refused), ErrorCode::Draining, "{refused}");
     let refused = put(&cluster, &client, "default", (&key(0), b"v-0".to_vec()), None).unwrap_err();
     assert_eq!(code(&refused), ErrorCode::Draining, "{refused}");
-    // A command that is pointed at it goes elsewhere, or says so.
+    // A command sent to the drained node either fails over or reports that the node is draining.
     let got = run(cluster.kvctl_via(1, &["get", &key(0)]));
     assert!([Some(0), Some(6)].contains(&got.status.code()), "{}", text(&got.stderr));
-    // It holds what it held, and is written to: every key at W = 3, wherever its replicas are.
+    // The node remains a replica: every key can be written at W = 3, wherever its replicas are.
     for via in [0, 2, 3, 4] {
         for i in 0..40 {
             let value = format!("v{via}-{i}").into_bytes();
             put(&cluster, &cluster.client(via), "default", (&key(i), value), Some(3)).unwrap();
         }
     }
-    // With one more drained too: a key has three replicas, so one of them is left.
+    // With a second node drained, each key still has at least one undrained replica out of three.
     ok(cluster.kvctl(&["nodes", "drain", "n3", "--wait", "--yes"]));
     let one = cluster.client(0);
     for i in 0..40 {
@@ -45,14 +45,14 @@ fn a_drained_node_takes_no_requests_and_stays_a_replica() {
         put(&cluster, &one, "default", (&key(i), value), Some(3)).unwrap();
         assert!(!get(&cluster, &one, "default", &key(i), Some(3)).unwrap().is_empty());
     }
-    eventually("both to be listed so", || {
+    eventually("both nodes to be listed as draining", || {
         let listed = json(&ok(cluster.kvctl(&["nodes", "list", "-o", "json"])));
         let draining = listed["data"].as_array()?.iter().filter(|it| it["draining"] == true);
         (draining.count() == 2).then_some(())
     });
-    // With all of them drained nothing is served, and nobody says that all is well.
+    // With all nodes drained, no request is served and the health status is critical.
     let says = |level: &str, impact: &str| {
-        eventually(&format!("the verdict to be {level}: {impact}"), || {
+        eventually(&format!("the health status to be {level}: {impact}"), || {
             let status = json(&ok(cluster.kvctl(&["status", "-o", "json"])));
             let verdict = &status["data"]["verdict"];
             let is_so = verdict["level"] == level;
@@ -71,20 +71,21 @@ fn a_drained_node_takes_no_requests_and_stays_a_replica() {
     says("ok", "reads ok, writes ok");
     for via in 1..3 {
         let client = cluster.client(via);
-        eventually("it to take requests again", || {
+        eventually("the node to accept requests again", || {
             get(&cluster, &client, "default", &key(0), None).ok()
         });
     }
-    // What one is drained for: a restart.
+    // Restart a node, which is the usual reason for draining.
     assert!(cluster.nodes[4].stop().success());
     exits(&run(cluster.kvctl_via(0, &["nodes", "drain", "n5", "--yes"])), 6);
     cluster.nodes[4].start();
     let client = cluster.client(4);
-    eventually("it to take requests", || get(&cluster, &client, "default", &key(0), None).ok());
+    eventually("the node to accept requests", || get(&cluster, &client, "default", &key(0), None).ok());
 }
 
-/// A node that has just been added answers quickest as long as nobody has measured it, and holds
-/// nothing: a delete that covers what its coordinator holds is not for it to coordinate.
+/// A newly added node has no data, and looks fastest until its latency is measured. It must not
+/// coordinate a delete without a context, because such a delete covers only what its coordinator
+/// stores.
 #[test]
 fn a_delete_without_a_context_covers_what_was_there_while_a_node_comes() {
     let mut cluster = Cluster::start_with(4, prepare);
@@ -101,9 +102,9 @@ fn a_delete_without_a_context_covers_what_was_there_while_a_node_comes() {
             DeleteRequest { keyspace: "strict".into(), key: key(i).into(), ..Default::default() };
         cluster.block_on(async { client.kv().delete(ask).await }).unwrap();
         let left = get(&cluster, &client, "strict", &key(i), None).unwrap();
-        assert!(left.is_empty(), "{} is deleted, and shows {} values", key(i), left.len());
+        assert!(left.is_empty(), "{} was deleted but has {} values", key(i), left.len());
     }
-    assert_eq!(op(&cluster, &client, &added.id).unwrap().copies_done, 0, "it got nothing yet");
+    assert_eq!(op(&cluster, &client, &added.id).unwrap().copies_done, 0, "no data may have been transferred yet");
     steer(&cluster, &client, OpsAction::Resume);
     wait_until_done(&cluster, &client, &added.id);
 }

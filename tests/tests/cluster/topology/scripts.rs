@@ -1,4 +1,4 @@
-//! A script that goes by exit codes.
+//! Cluster changes driven by a script that relies only on exit codes.
 
 use proto::v1::OpsAction;
 use std::process::Output;
@@ -27,7 +27,7 @@ fn a_script_changes_the_cluster_by_exit_codes() {
         (&added["data"]["state"], &added["data"]["op_id"]),
         (&"done".into(), &"deploy-1".into())
     );
-    // The same job once more, from another machine.
+    // Repeat the same job through another node.
     let again = run(cluster.kvctl_via(2, &[&add_it[..], &yes].concat()));
     exits(&again, 0);
     assert_eq!(json(&again.stdout)["data"]["op"], added["data"]["op"]);
@@ -36,7 +36,8 @@ fn a_script_changes_the_cluster_by_exit_codes() {
     let gate = ["check", "--require", "healthy,no-ops,ring-agreed", "--wait", "--timeout", "60s"];
     exits(&run(cluster.kvctl(&gate)), 0);
 
-    // What stands still. A pause is for what moves next only once every node knows that all is settled.
+    // A stalled operation. A pause applies to the next transfers only once every node knows that
+    // the layout has settled.
     let settled = || {
         for via in 0..cluster.nodes.len() {
             let check = ["check", "--require", "no-ops", "--wait", "--timeout", "60s"];
@@ -54,7 +55,7 @@ fn a_script_changes_the_cluster_by_exit_codes() {
     exits(&stalled, 7);
     assert_eq!(json(&stalled.stderr_line())["error"]["code"], "WAIT_STALLED");
     exits(&run(cluster.kvctl(&["check", "--require", "no-ops"])), 11);
-    // Nothing moves, so every view has to say the same.
+    // Transfers are paused, so every view must report the same progress.
     let progress = |args: &[&str], at: &str| {
         let said = json(&ok(cluster.kvctl(&[args, &["-o", "json"]].concat())));
         said.pointer(at).and_then(|op| op["progress_ratio"].as_f64()).unwrap()
@@ -67,7 +68,7 @@ fn a_script_changes_the_cluster_by_exit_codes() {
     exits(&run(cluster.kvctl(&["ops", "wait", "deploy-2", "--timeout", "60s"])), 0);
     exits(&run(cluster.kvctl(&[&set[..], &["--timeout", "60s"]].concat())), 0);
 
-    // What is cancelled.
+    // A cancelled operation.
     settled();
     steer(&cluster, &client, OpsAction::Pause);
     let set = ["nodes", "set", "n2", "--weight", "5", "--op-id", "deploy-3", "--no-wait", "--yes"];
@@ -78,16 +79,17 @@ fn a_script_changes_the_cluster_by_exit_codes() {
     exits(&run(cluster.kvctl(&cancel)), 0);
     let status = json(&ok(cluster.kvctl(&["status", "-o", "json"])));
     let under_way = status["data"]["ops"].as_array().unwrap();
-    assert!(under_way.iter().all(|op| op["op"] != id.as_str()), "it is cancelled: {under_way:#?}");
-    // It was paused, and goes back without a word.
+    assert!(under_way.iter().all(|op| op["op"] != id.as_str()), "a cancelled operation must not be listed: {under_way:#?}");
+    // The cancellation completes without a resume, although the operation was paused.
     exits(&run(cluster.kvctl(&["ops", "wait", "back", "--timeout", "60s"])), 0);
     exits(&run(cluster.kvctl(&["ops", "wait", "deploy-3", "--timeout", "60s"])), 11);
-    wait_until_settled(&cluster, "n2 as it was", |layout| weight(layout, "n2") == 1);
+    wait_until_settled(&cluster, "n2 at its original weight", |layout| weight(layout, "n2") == 1);
     exits(&run(cluster.kvctl(&["ops", "cancel", "deploy-2", "--yes"])), 8);
     all_there(&cluster, "default", 40, "v", 3);
 }
 
-/// The last line a command said on standard error: with JSON output its error.
+/// Extracts the last line of a command's standard error, which holds the error when the output is
+/// JSON.
 trait StderrLine {
     fn stderr_line(&self) -> Vec<u8>;
 }
