@@ -272,7 +272,7 @@ pub(super) fn drop_hint(
     if let Some(digest) = digest {
         match store.decode_or_damaged(&hint_key, bytes) {
             kept if kept.is_partial() => lost_hint(store, batch, target),
-            kept if Digest::of(&stored_key, &kept) != digest => return Ok(()), // the hint changed after it was read
+            kept if Digest::of(&stored_key, &kept) != digest => return Ok(()), // modified
             _ => {}
         }
     }

@@ -186,7 +186,7 @@ impl Compactor {
     /// Aborts the compaction because the store is closing.
     pub(super) fn break_off(self, store: &Inner) {
         if let Self::Copy(copy, _) = self {
-            let _ = copy.abandon(&*store.disk); // on failure, the file is removed at the next startup
+            let _ = copy.abandon(&*store.disk); // startup removes any leftover
         }
         ended(store, "the node was stopped".into());
     }

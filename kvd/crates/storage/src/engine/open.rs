@@ -134,13 +134,13 @@ impl Store {
         directory.life_begun(life)?; // the log now exists
         directory.recovered(log.recovered());
         if !replayed.damage.is_empty() {
-            directory.lost_data("the WAL is corrupt")?; // persist this before the corrupt segment is recycled
+            directory.lost_data("the WAL is corrupt")?; // before the segment is recycled
         }
         let segments = Segments::new(Arc::clone(&disk));
         let gone = take_over(&shards, &mut log, &segments).map_err(in_words)?;
         if !gone.is_empty() {
             directory.lost_data("a WAL segment is missing")?;
-            shards.merge_all().map_err(in_words)?; // the affected records are looked up in the tables
+            shards.merge_all().map_err(in_words)?; // the lookup uses the tables
             show_gone(&shards, &gone, applied).map_err(in_words)?;
         }
         let log_bytes = log.ended().len() as u64 * options.segment_bytes;
@@ -245,7 +245,7 @@ impl Store {
 }
 
 /// Returns whether the replayed data is so large that it must be flushed before the store serves
-/// requests. A single crash cannot leave that much, but repeated crashes can.
+/// requests. This typically happens only after repeated crashes.
 fn is_much((log_bytes, memtable_bytes): (u64, usize), options: &StoreOptions) -> bool {
     let memtable_max = 2 * options.write_buffer_bytes;
     memtable_bytes > memtable_max

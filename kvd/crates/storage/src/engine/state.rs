@@ -210,7 +210,7 @@ impl Inner {
         // Read the memtables before the database, so that a concurrent flush cannot hide a record.
         let recent = read(&self.memtables).record(space, key).cloned();
         match recent {
-            Some(recent) => Ok(Some(recent).filter(|record| !record.is_empty())), // an empty record marks a removed key
+            Some(recent) => Ok(Some(recent).filter(|record| !record.is_empty())), // empty: removed
             None => self.shards.record(space, key),
         }
     }
@@ -339,7 +339,7 @@ impl Inner {
 
     pub(super) fn data_bytes(&self) -> io::Result<u64> {
         let used = |name: &String| match self.disk.used(name) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0), // the file has just been renamed
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0), // just renamed
             used => used,
         };
         let names = self.disk.list()?;

@@ -297,11 +297,11 @@ impl Store {
         // permits.
         let jobs = lock(&self.inner.jobs).take()?;
         let no_room = Arc::clone(&self.inner.room).try_acquire_many_owned(0).ok()?;
-        let _ = jobs.blocking_send((Job::Checkpoint { done }, no_room)); // a failure is reported through `flushed`
+        let _ = jobs.blocking_send((Job::Checkpoint { done }, no_room)); // see `flushed`
         drop(jobs);
         // Join the writer first, because it may still be waiting for a checkpoint.
         let mut threads = std::mem::take(&mut *lock(&self.inner.threads)).into_iter();
-        let _ = threads.next().map(JoinHandle::join); // a panic in the writer has already stopped the store
+        let _ = threads.next().map(JoinHandle::join); // a panic has stopped the store
         lock(&self.inner.checkpoint).closing = true;
         self.inner.checkpoint_changed.notify_all();
         threads.for_each(|thread| drop(thread.join()));

@@ -157,7 +157,7 @@ impl Collector {
         lying: &BTreeMap<u64, u64>,
         last: u64,
     ) -> BTreeMap<u64, u64> {
-        self.stuck.retain(|segment, bytes| lying.get(segment) == Some(bytes)); // a change means that the record was repaired
+        self.stuck.retain(|segment, bytes| lying.get(segment) == Some(bytes)); // or repaired
         for (segment, _) in self.emptied.extract_if(.., |_, through| *through <= last) {
             match lying.get(&segment) {
                 Some(_) if self.hiding.insert(segment) => {} // retry with a database scan
@@ -284,7 +284,7 @@ pub(super) fn lying_in(store: &Inner, segment: u64) -> Result<Vec<Moved>, Databa
         tracing::warn!(segment, %error, "failed to read a WAL segment during garbage collection");
         return Ok(Vec::new());
     }
-    there.sort_by_cached_key(|(_, key, ..)| sorted_map::head(key)); // read each database page only once
+    there.sort_by_cached_key(|(_, key, ..)| sorted_map::head(key)); // for page locality
     let mut lying = Vec::new();
     for of in [Space::Records, Space::Hints] {
         let there = || there.iter().filter(|(space, ..)| *space == of);
@@ -293,7 +293,7 @@ pub(super) fn lying_in(store: &Inner, segment: u64) -> Result<Vec<Moved>, Databa
             let Some(stored) = stored else { continue };
             let place = record::place(key, &stored);
             if let Some(place) = place.filter(|it| (it.segment, it.offset.into()) == *at) {
-                let key = Bytes::copy_from_slice(key); // do not keep the whole segment's buffer alive
+                let key = Bytes::copy_from_slice(key); // release the segment's buffer
                 let as_of = (!record::is_amended(&stored)).then_some(as_of);
                 lying.push(Moved { space: *space, key, place, record: record.clone(), as_of });
             }

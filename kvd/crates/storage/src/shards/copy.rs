@@ -64,7 +64,7 @@ impl Copy {
             Ok(Self { index, database, space: Space::Records, through: None, complete: false })
         });
         if begun.is_err() {
-            let _ = disk.remove(&copy_name(index)); // on failure, the file is removed at the next startup
+            let _ = disk.remove(&copy_name(index)); // startup removes any leftover
         }
         begun
     }

@@ -57,7 +57,7 @@ impl View {
         let hash = run::hash(key);
         for run in self.runs.iter().filter(|run| run.head.may_have(hash)) {
             if let Some(found) = run.get(self.blocks()?, key)? {
-                return Ok(Some(found).filter(|record| !record.is_empty())); // an empty record marks a removed key
+                return Ok(Some(found).filter(|record| !record.is_empty())); // empty: removed
             }
         }
         if self.filter.as_ref().is_some_and(|filter| !filter.may_have(hash)) {

@@ -564,7 +564,7 @@ impl Image {
             let (now, rest) = data.split_at(data.len().min(PAGE - at));
             let page = self.page(page);
             if at == 0 && now == zeros().as_slice() {
-                *page = Some(Arc::clone(zeros())); // share the page, because whole files are zero-filled
+                *page = Some(Arc::clone(zeros())); // zero-filled files share one page
             } else {
                 let bytes = Arc::make_mut(page.get_or_insert_with(|| Arc::clone(zeros())));
                 bytes[at..at + now.len()].copy_from_slice(now);
