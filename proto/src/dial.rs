@@ -338,7 +338,7 @@ mod tests {
 
     const SETTINGS: &[u8] = &[0, 0, 0, FRAME_SETTINGS, 0, 0, 0, 0, 0];
 
-    /// Connects to a test server that responds with `greeting`.
+    /// Connects to a test server that responds with the given bytes.
     async fn connect_where(said: &'static [u8]) -> Result<Connection, DialError> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();

@@ -95,7 +95,7 @@ pub fn losses(plan: &Plan) -> Vec<String> {
             let count = counted(u64::from(loss.thin), "partition");
             parts.push(format!("{count} whose latest writes may exist only on that node"));
         }
-        format!("lost with {node} in {keyspace}: {}", parts.join(", "))
+        format!("data lost with {node} in {keyspace}: {}", parts.join(", "))
     };
     plan.losses.iter().map(line).collect()
 }

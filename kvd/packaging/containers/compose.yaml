@@ -1,5 +1,6 @@
-# Three nodes on one machine: docker compose -f kvd/packaging/containers/compose.yaml up
-# Without TLS, so whoever reaches their network can do everything. Only loopback reaches n1 from outside.
+# Runs three nodes on one machine: docker compose -f kvd/packaging/containers/compose.yaml up
+# TLS is disabled, so any client on the Compose network has full access. Only n1 is published, on the
+# host's loopback address.
 name: kvd
 
 x-node: &node
@@ -23,7 +24,7 @@ services:
     environment: { KVD_ADVERTISE: "n3:7400", KVD_INSECURE: "true" }
     volumes: ["n3:/data"]
 
-  # Makes them a cluster the first time; later it finds one, and ends.
+  # Creates the cluster on the first run, and exits without changes if it already exists.
   init:
     image: kvd
     depends_on: [n1, n2, n3]

@@ -1,16 +1,16 @@
-# Three nodes, each with a volume of its own: kubectl apply -f kvd/packaging/containers/kubernetes.yaml
-# Without TLS, so whoever reaches port 7400 of a pod can do everything.
+# Runs three nodes, each with its own volume: kubectl apply -f kvd/packaging/containers/kubernetes.yaml
+# TLS is disabled, so any client that can reach port 7400 of a pod has full access.
 apiVersion: v1
 kind: Service
 metadata: { name: kvd }
 spec:
   clusterIP: None
-  # Nodes find each other before they serve.
+  # Nodes must be able to resolve each other before they are ready.
   publishNotReadyAddresses: true
   selector: { app: kvd }
   ports: [{ name: kvd, port: 7400 }]
 ---
-# For applications: only nodes that take requests.
+# The service for applications. It includes only nodes that are ready for client requests.
 apiVersion: v1
 kind: Service
 metadata: { name: kvd-clients }
@@ -48,7 +48,7 @@ spec:
           ports: [{ name: kvd, containerPort: 7400 }]
           readinessProbe: { httpGet: { path: /readyz, port: kvd }, periodSeconds: 2 }
           livenessProbe: { httpGet: { path: /healthz, port: kvd }, failureThreshold: 6 }
-          # After a crash a large database file may have to be read once.
+          # Recovery after a crash may have to read a large database file in full.
           startupProbe: { httpGet: { path: /healthz, port: kvd }, failureThreshold: 360 }
           resources: { limits: { memory: 1Gi }, requests: { memory: 1Gi, cpu: 500m } }
           volumeMounts: [{ name: data, mountPath: /data }]
@@ -58,7 +58,7 @@ spec:
         accessModes: [ReadWriteOnce]
         resources: { requests: { storage: 20Gi } }
 ---
-# Makes them a cluster the first time; later it finds one, and ends.
+# Creates the cluster on the first run, and exits without changes if it already exists.
 apiVersion: batch/v1
 kind: Job
 metadata: { name: kvd-init }

@@ -1,4 +1,4 @@
-# Alert rules for Prometheus, for a scrape job named kvd.
+# Prometheus alerting rules. They assume a scrape job named kvd.
 groups:
   - name: kvd
     rules:
@@ -7,14 +7,14 @@ groups:
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} does not answer"
+          summary: "{{ $labels.instance }} is down or cannot be scraped"
           description: "kvctl status"
       - alert: KvdRequestsCannotBeServed
         expr: max(kvd_cluster_level) >= 3
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "Some keys have too few replicas up: requests fail"
+          summary: "Requests are failing because some partitions have too few live replicas"
           description: "kvctl status"
       - alert: KvdRequestsFail
         expr: >-
@@ -23,13 +23,13 @@ groups:
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $value | humanizePercentage }} of client requests fail"
+          summary: "{{ $value | humanizePercentage }} of client requests are failing"
       - alert: KvdOverloaded
         expr: sum by (instance) (rate(kvd_requests_refused_total[5m])) > 1
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} refuses requests: more come than it answers in time"
+          summary: "{{ $labels.instance }} is rejecting requests because it is overloaded"
       - alert: KvdSlow
         expr: >-
           histogram_quantile(0.99,
@@ -37,24 +37,24 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "One {{ $labels.kind }} in a hundred takes over {{ $value | humanizeDuration }}"
+          summary: "p99 latency of {{ $labels.kind }} requests is {{ $value | humanizeDuration }}"
       - alert: KvdDiskFillsUp
         expr: kvd_disk_free_bytes / kvd_disk_bytes < 0.15
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} has {{ $value | humanizePercentage }} of its disk free"
+          summary: "{{ $labels.instance }} has only {{ $value | humanizePercentage }} of its disk space free"
       - alert: KvdDiskFull
         expr: kvd_disk_full == 1
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} refuses puts for want of room"
+          summary: "{{ $labels.instance }} is rejecting puts because its disk is full"
       - alert: KvdBehind
         expr: kvd_lag_seconds > 900
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} lacks writes that are {{ $value | humanizeDuration }} old"
+          summary: "{{ $labels.instance }} has a replication lag of {{ $value | humanizeDuration }}"
           description: "kvctl lag"
       - alert: KvdLostData
         expr: kvd_has_vote == 0
@@ -67,18 +67,18 @@ groups:
         expr: increase(kvd_damaged_records_total[1h]) > 0
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} reads damaged records: check its disk"
+          summary: "{{ $labels.instance }} has detected corrupt records; check its disk"
           description: "kvctl scrub status"
       - alert: KvdMovesStuck
         expr: kvd_moves_stuck == 1
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "Copies that have to move to {{ $labels.instance }} stand still"
+          summary: "Rebalancing is stalled on {{ $labels.instance }}"
           description: "kvctl ops list"
       - alert: KvdCertificateEnds
         expr: kvd_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         labels: { severity: warning }
         annotations:
-          summary: "The certificate of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}"
+          summary: "The TLS certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
           description: "kvctl certs list"

@@ -1,4 +1,5 @@
-//! The daemon as its operator meets it: bad input ends in one clear error and the right exit code.
+//! Tests of the daemon's command line. Invalid input must produce one clear error and the correct
+//! exit code.
 
 use clap::CommandFactory;
 use kvd::config::Cli;
@@ -116,7 +117,7 @@ fn a_bad_config_names_file_line_and_key() {
     let file = dir.path().join("kvd.toml");
     fs::write(&file, "data_dir = \"x\"\nlissten = \"127.0.0.1:1\"\n").unwrap();
     fails(&["--config", file.to_str().unwrap()], 2, &["kvd.toml", "line 2", "lissten"]);
-    fails(&["--config", "/nowhere/kvd.toml"], 2, &["/nowhere/kvd.toml", "cannot be read"]);
+    fails(&["--config", "/nowhere/kvd.toml"], 2, &["/nowhere/kvd.toml", "cannot read configuration file"]);
 }
 
 #[test]
@@ -160,7 +161,7 @@ fn a_directory_that_lost_its_database_is_refused() {
     fs::write(dir.path().join("store/shard-1.redb"), "").unwrap();
     let (_held, address) = free_port();
     let args = ["--listen", &address, "--data-dir", dir.path().to_str().unwrap()];
-    fails(&args, 1, &["has lost store/shard-0.redb"]);
+    fails(&args, 1, &["store/shard-0.redb is missing"]);
 }
 
 #[test]
@@ -174,12 +175,12 @@ fn variables_that_are_set_to_nothing_count_as_absent() {
     let mut kvd = kvd(&["--listen", &address, "--data-dir", dir.path().to_str().unwrap()]);
     let refused = kvd.envs(variables.into_iter().map(|name| (name, ""))).output().unwrap();
     let said = String::from_utf8_lossy(&refused.stderr);
-    assert!(said.contains("is not a kvd data directory"), "it gets as far as that: {said}");
+    assert!(said.contains("is not a kvd data directory"), "startup must reach the data directory check: {said}");
 }
 
-// === a log that cannot be written ===
+// === Unwritable logs ===
 
-/// A `kvd` with a log of the test's choice.
+/// A running `kvd` process whose log destination the test chooses.
 struct Running {
     child: Child,
     address: String,
@@ -193,7 +194,7 @@ impl Running {
         let args = args(&dir.path().join("data"), &address);
         let child = Command::new(env!("CARGO_BIN_EXE_kvd"))
             .env_clear()
-            .env("KVD_LOG", "") // no reason to be silent
+            .env("KVD_LOG", "") // an empty filter must not disable logging
             .env("KVD_CACHE_MIB", "16")
             .args(args)
             .stdin(Stdio::null())
@@ -210,7 +211,7 @@ impl Running {
         })
     }
 
-    /// What the node says of its cluster, once it is as wanted.
+    /// Polls the node's cluster view until it satisfies the predicate.
     fn view(&self, what: &str, is_it: impl Fn(&ClusterView) -> bool) -> ClusterView {
         let endpoint = [self.address.clone()];
         eventually(what, || {
@@ -228,16 +229,16 @@ impl Running {
         kill_process(Pid::from_child(&self.child), signal).unwrap();
     }
 
-    /// The exit code a signal leads to.
+    /// Sends a signal and returns the resulting exit code.
     fn stop(&mut self, signal: Signal) -> Option<i32> {
         self.signal(signal);
-        eventually("it to end", || self.child.try_wait().unwrap()).code()
+        eventually("the process to exit", || self.child.try_wait().unwrap()).code()
     }
 }
 
 impl Drop for Running {
     fn drop(&mut self) {
-        let _ = self.child.kill(); // it may have ended
+        let _ = self.child.kill(); // it may have exited already
         let _ = self.child.wait();
     }
 }
@@ -248,7 +249,7 @@ fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
         if let Some(found) = look() {
             return found;
         }
-        assert!(Instant::now() < until, "waited in vain for {what}");
+        assert!(Instant::now() < until, "timed out waiting for {what}");
         std::thread::sleep(Duration::from_millis(10));
     }
 }
@@ -258,13 +259,13 @@ fn mkfifo(path: &Path) {
     assert!(Command::new("mkfifo").arg(path).status().unwrap().success());
 }
 
-/// A pipe by a name, and who reads it without waiting.
+/// Opens a named pipe for non-blocking reads.
 fn reader_of(path: &Path) -> File {
     let flags = OFlags::NONBLOCK.bits() as i32;
     File::options().read(true).custom_flags(flags).open(path).unwrap()
 }
 
-/// The writing end of a pipe that takes nothing more.
+/// Opens a named pipe for writing and fills its buffer.
 fn full_pipe(path: &Path) -> File {
     let mut writer = File::options().write(true).open(path).unwrap();
     let flags = fcntl_getfl(&writer).unwrap();
@@ -274,11 +275,11 @@ fn full_pipe(path: &Path) -> File {
     writer
 }
 
-/// Reads until this was said.
+/// Reads until the output contains `what`.
 fn hears(reader: &mut File, what: &str) {
     let mut heard = Vec::new();
     eventually(what, || {
-        let _ = reader.read_to_end(&mut heard); // there may be nothing now
+        let _ = reader.read_to_end(&mut heard); // no data may be available yet
         String::from_utf8_lossy(&heard).contains(what).then_some(())
     });
 }
@@ -288,7 +289,7 @@ fn a_node_handles_signals_as_soon_as_it_announces_itself() {
     for signal in [Signal::TERM, Signal::INT, Signal::HUP].repeat(3) {
         let mut node = Running::node(Stdio::piped());
         let mut log = BufReader::new(node.child.stderr.take().unwrap()).lines();
-        assert!(log.any(|line| line.unwrap().contains(" listens ")));
+        assert!(log.any(|line| line.unwrap().contains(" listening ")));
         node.signal(signal);
         assert_eq!(node.stop(Signal::TERM), Some(0), "after {signal:?}");
     }
@@ -311,7 +312,7 @@ fn a_node_lives_whatever_becomes_of_its_log() {
     let full = File::options().write(true).open("/dev/full").unwrap();
     let mut node = Running::node(full);
     node.view("a node with a log on a full disk", |view| {
-        view.events.iter().any(|event| event.text.contains("lines of the log are lost: No space"))
+        view.events.iter().any(|event| event.text.contains("log lines are being dropped: No space"))
     });
     assert_eq!(node.stop(Signal::TERM), Some(0));
 
@@ -320,17 +321,17 @@ fn a_node_lives_whatever_becomes_of_its_log() {
     mkfifo(&pipe);
     let mut reader = reader_of(&pipe);
     let mut node = Running::node(full_pipe(&pipe));
-    node.view("a node with a log that nobody reads", |_| true);
-    hears(&mut reader, "listens");
-    // Who reads it goes, and comes back.
+    node.view("a node whose log pipe is full", |_| true);
+    hears(&mut reader, "listening");
+    // The log reader disconnects and later reconnects.
     drop(reader);
     node.signal(Signal::HUP);
-    node.view("a node with a log that nobody will read", |view| {
+    node.view("a node whose log pipe has no reader", |view| {
         view.events
             .iter()
-            .any(|event| event.text.contains("lines of the log are lost: Broken pipe"))
+            .any(|event| event.text.contains("log lines are being dropped: Broken pipe"))
     });
-    hears(&mut reader_of(&pipe), "lines are missing here: Broken pipe");
+    hears(&mut reader_of(&pipe), "lines were dropped: Broken pipe");
     assert_eq!(node.stop(Signal::TERM), Some(0));
 }
 
@@ -346,6 +347,6 @@ fn a_dev_cluster_stops_on_ctrl_c_though_nobody_reads_what_it_says() {
             .map(str::to_owned)
             .into()
     });
-    dev.view("the cluster to be made", |view| !view.id.is_empty());
+    dev.view("the cluster to be initialized", |view| !view.id.is_empty());
     assert_eq!(dev.stop(Signal::INT), Some(0));
 }

@@ -128,7 +128,8 @@ fn runner(cases: u32) -> TestRunner {
     TestRunner::new_with_rng(config, TestRunner::deterministic().new_rng())
 }
 
-/// The sample with a few edits: a changed byte, an extreme integer, a truncation or a repetition.
+/// Generates variants of the sample with a few edits: a changed byte, an extreme integer, a
+/// truncation or a repetition.
 fn mutations(sample: Vec<u8>) -> impl Strategy<Value = Vec<u8>> {
     let edit = (0..12_u8, any::<prop::sample::Index>(), any::<u8>());
     prop::collection::vec(edit, 1..4).prop_map(move |edits| {
@@ -150,7 +151,8 @@ fn mutations(sample: Vec<u8>) -> impl Strategy<Value = Vec<u8>> {
     })
 }
 
-/// The names and contents of the files in `formats/` whose name has this prefix, sorted by name.
+/// Returns the names and contents of the files in `formats/` whose name has this prefix, sorted by
+/// name.
 fn samples(prefix: &str) -> Vec<(String, Vec<u8>)> {
     let files = fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/formats")).unwrap();
     let mut samples: Vec<_> = files
@@ -163,7 +165,7 @@ fn samples(prefix: &str) -> Vec<(String, Vec<u8>)> {
     samples
 }
 
-/// The key of all samples.
+/// The key that all samples were written for.
 static KEY: LazyLock<Key> =
     LazyLock::new(|| Key::new(KeyspaceId::of("default"), Bytes::from_static(b"k")).unwrap());
 
@@ -252,7 +254,7 @@ fn decode_layout(bytes: &[u8]) -> bool {
     true
 }
 
-/// The decoders of messages that have no stored sample.
+/// Runs the decoders for the messages that have no stored sample.
 fn decode_messages(bytes: &[u8]) {
     let shared = Bytes::copy_from_slice(bytes);
     for bits in [0, 8, 20, u32::MAX] {

@@ -1,8 +1,7 @@
-//! Samples of every version of every format that outlives a process or leaves it: today's code
-//! reads each to what it was made from, and writes the same bytes. A sample is never changed; a
-//! change that breaks one needs a new version, with a sample of its own. Two formats are private to
-//! their files, whose own tests hold their samples to the same: `wal/tests.rs` and `identity.rs` in
-//! the storage crate.
+//! Golden samples of every version of every persistent or wire format. The current code must decode
+//! each sample to its original value and encode that value to the same bytes. Never modify a
+//! sample: an incompatible change needs a new format version with its own sample. Two formats are
+//! private to the storage crate and have equivalent tests in its `wal/tests.rs` and `identity.rs`.
 
 use bytes::Bytes;
 use kvd_coordinator::value;
@@ -20,7 +19,7 @@ use kvd_core::version::vector::{Actor, Clock, Dot};
 use kvd_storage::record;
 use std::path::Path;
 
-/// The sample called `name`, which `written` has to be the same as.
+/// Reads the sample file `name` and asserts that it equals `written`.
 fn sample(name: &str, written: &[u8]) -> Bytes {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/formats").join(name);
     let sample = std::fs::read(path).unwrap();
@@ -44,7 +43,7 @@ fn plain() -> Option<Value> {
     Some(Value::Plain("value".into()))
 }
 
-/// A clock that has seen all of actor 5 up to 9 ms, and of actor 6 one write.
+/// Returns a clock that covers all writes of actor 5 up to 9 ms, and one write of actor 6.
 fn clock() -> Clock {
     let mut clock = Clock::of_dots([dot(6, 20)]);
     clock.advance(dot(5, 9));
@@ -58,8 +57,8 @@ fn object_version_1() {
     assert_eq!(Object::decode(sample("object-v1.bin", &object.encode())), Ok(object));
 }
 
-/// A hundred times `a`: an LZ4 block made by hand, a Zstandard frame made by release 1.5.4. What
-/// compresses today may make other bytes of them; it has to restore these.
+/// Returns 100 `a` bytes in compressed form: a manually built LZ4 block, or a frame from Zstandard
+/// 1.5.4. Current compressors may produce different bytes, but must still decompress these.
 fn compressed(codec: Codec) -> Option<Value> {
     let bytes: &[u8] = match codec {
         Codec::Lz4 => b"\x1fa\x01\x00\x4b\x50aaaaa",
@@ -87,7 +86,7 @@ fn object_version_2() {
     }
 }
 
-/// Where the newest write wins.
+/// An object in a last-write-wins keyspace.
 #[test]
 fn object_version_3() {
     let terms = (Some(Rank(11 << 16)), Some(1_800_000));
@@ -153,7 +152,7 @@ fn record_format_2() {
     assert_eq!(record::decode(&place, sample), Ok(object));
 }
 
-/// What the database has of a record that lies in the log.
+/// The database's pointer to a record that is stored in the value log.
 #[test]
 fn record_format_3() {
     let place = record::stored_key(&key());
@@ -169,7 +168,8 @@ fn record_format_3() {
     assert_eq!(record::derive(&place, &sample), record::derive(&place, &whole));
 }
 
-/// A counter that has adopted a value and been touched, partly reset and marked for retirement.
+/// Builds a counter that has adopted a value and been touched, partly reset and marked for
+/// retirement.
 fn counter() -> Object {
     let (mut clock, mut additions) = (HybridClock::resume(Counter(0)), Additions::default());
     let number = Some(Value::Plain("-300".into()));
@@ -283,7 +283,8 @@ fn layout() -> Layout {
     first.changed(&[logs], Vec::new(), None).unwrap()
 }
 
-/// What layouts of before the spread said is read as it was, and written as it was.
+/// Asserts that a layout from before the zone spread setting decodes correctly and re-encodes to
+/// the same bytes.
 fn old_layout(name: &str, depth: u64, keyspaces: &[&str]) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/formats").join(name);
     let sample = std::fs::read(path).unwrap();

@@ -1,8 +1,10 @@
-//! What a released kvd stored opens whole. `tests/released` has the data directories of two nodes as commit
-//! `a7c904f` left them, each file compressed: `stopped` was stopped cleanly, `killed` was killed, and both keep
-//! hints for a third. A sample is never changed.
+//! Tests that data written by a released kvd opens intact. `tests/released` holds the data
+//! directories of two nodes written by commit `a7c904f`, with each file compressed. `stopped` was
+//! shut down cleanly and `killed` was killed, and both hold hints for a third node. Never modify a
+//! sample.
 //!
-//! `keyspaces` is a one-node cluster written by commit `6581be9`; `tests/tests/upgrade.rs` starts a node on it.
+//! `keyspaces` is a one-node cluster written by commit `6581be9`; `tests/tests/upgrade.rs` starts a
+//! node on it.
 
 use bytes::Bytes;
 use kvd_core::id::{KeyspaceId, RequestId};
@@ -17,14 +19,14 @@ use std::path::Path;
 use std::sync::Arc;
 use tempfile::TempDir;
 
-/// The values that key `name` has to have, in any order; none: it was deleted.
+/// A key name and its expected values, in any order. An empty list means that the key was deleted.
 type Kept = (String, Vec<String>);
 
 fn value(text: &str, length: usize) -> String {
     format!("<{text}>").chars().cycle().take(length).collect()
 }
 
-/// All that was stored.
+/// Returns the expected contents of the samples.
 fn kept() -> Vec<Kept> {
     let mut kept: Vec<Kept> = Vec::new();
     for i in 0..10 {
@@ -82,7 +84,7 @@ fn key(name: &str) -> Key {
 
 fn has_all(store: &Store, kept: &[Kept]) {
     for (name, values) in kept {
-        let copy = store.read(&key(name)).unwrap().unwrap_or_else(|| panic!("{name} is gone"));
+        let copy = store.read(&key(name)).unwrap().unwrap_or_else(|| panic!("{name} is missing"));
         let live = copy.live(0).into_iter().map(|(_, record)| {
             let plain = kvd_coordinator::value::restore(record.value.as_ref().unwrap());
             String::from_utf8(plain.unwrap().to_vec()).unwrap()
@@ -121,7 +123,7 @@ fn what_a_released_kvd_stored_opens_whole_and_goes_on() {
             let hint = store.hint(*absent, &key(name)).unwrap();
             assert_eq!(hint, store.read(&key(name)).unwrap().map(|copy| copy.with_mine(None)));
         }
-        // Some are written anew, as today's kvd does, over what there was.
+        // Overwrite some of the old records using the current format.
         for (request, (name, values)) in (1000..).zip(kept.iter_mut().step_by(3)) {
             let text = value("today's", 700);
             overwrite(&store, name, text.clone(), request);

@@ -375,7 +375,7 @@ fn condition(
     // Check access first, because the errors below and those from reading the value reveal keyspace
     // details.
     check_http(node, &head.extensions, Right::Write, keyspace)?;
-    let refused = |name: &str, why: &str| errors::argument(&format!("{name} is not allowed"), why);
+    let refused = |name: &str, why: &str| errors::argument(&format!("invalid {name} header"), why);
     match (&options.if_match, &options.if_none_match) {
         (Some(_), Some(_)) => Err(refused("If-Match", "it cannot be combined with If-None-Match")),
         (None, Some(Tags::Any)) => Ok((OnlyIf::Absent, None)),

@@ -133,19 +133,20 @@ async fn foreign(
     Ok(found)
 }
 
-/// What was given up of a range.
+/// The result of dropping the records in a token range.
 #[derive(Default)]
 struct GivenUp {
-    /// How many copies there were.
+    /// The number of records found in the range.
     found: usize,
-    /// Those of them that are damaged or partial, and still there.
+    /// The corrupt or partial records, which have not been removed yet.
     damaged: Vec<Seen>,
 }
 
-/// A copy as it was seen.
+/// A key and the digest that its record had when it was scanned.
 type Seen = (Key, Digest);
 
-/// Removes this node's copies in a range, each as it was seen, but for damaged ones.
+/// Removes this node's records in a token range, except corrupt ones and those that have changed
+/// since they were scanned.
 async fn give_up(
     node: &Arc<Node>,
     keyspace: KeyspaceId,
@@ -156,7 +157,7 @@ async fn give_up(
         let (store, place) = (node.store.clone(), from.clone());
         let page =
             blocking::spawn(move || store.scan(keyspace, &place, last, &[], PAGE_RECORDS as usize));
-        let page = page.await.map_err(|_| "looking for copies failed")?;
+        let page = page.await.map_err(|_| "failed to scan the records to drop")?;
         let page = page.map_err(|error| error.to_string())?;
         given_up.found += page.entries.len();
         let mut whole = Vec::with_capacity(page.entries.len());
@@ -174,7 +175,7 @@ async fn give_up(
     }
 }
 
-/// Removes these copies, but for those that have changed.
+/// Removes the given records, except those whose digest has changed.
 async fn remove(node: &Node, copies: &[Seen]) -> Result<(), String> {
     for copies in copies.chunks(PAGE_RECORDS as usize) {
         let gone = copies.iter().map(|(key, digest)| node.store.give_up(key.clone(), *digest));
@@ -185,26 +186,27 @@ async fn remove(node: &Node, copies: &[Seen]) -> Result<(), String> {
     Ok(())
 }
 
-/// Heals what is damaged of what is to be given up, as far as it can be now. What comes of it has
-/// changed, and is compared before it goes. The rest goes as it is: it holds nothing that can be read,
-/// and whoever took the range over has as little of it. What nobody has at all is told.
+/// Tries to repair corrupt records before they are dropped. A repaired record has a new digest, so
+/// it goes through anti-entropy before it is dropped. The others are dropped as they are, because
+/// they hold nothing readable and the new owners have no better copy. Records that no node has are
+/// reported as lost.
 async fn heal_last(node: &Arc<Node>, damaged: &[Seen]) {
     let keys: Vec<Key> = damaged.iter().map(|(key, _)| key.clone()).collect();
     let is_lost = |copy: &Object| copy.is_partial() && copy.clock().is_empty();
     let copies = corrupt::in_background(node, &keys).await;
     let lost = copies.iter().filter(|copy| copy.as_ref().is_ok_and(is_lost)).count();
     if lost > 0 {
-        let text = format!("{lost} records are lost: damaged here, and on no other node");
+        let text = format!("{lost} records are lost: they are corrupt on this node and no other node has them");
         node.events.add(Level::Degraded, text);
     }
 }
 
-/// Whether this node, which leaves, has given all away: copies, and what it keeps for others.
+/// Returns whether this leaving node has handed off all its partitions and hints.
 pub(super) async fn holds_nothing(moves: &Moves, cluster: &Arc<Cluster>) -> Result<bool, Failure> {
     let node = &moves.node;
     let (history, me) = (Arc::clone(&cluster.history), node.uid);
     let part = blocking::spawn(move || {
-        // What was dropped nobody needs: see `History::waits_for_any`.
+        // Dropped keyspaces need no handoff; see `History::waits_for_any`.
         let keyspaces: Vec<_> = history.head().keyspaces().keys().copied().collect();
         let mut all = keyspaces.iter().flat_map(|k| (0..1 << history.bits()).map(move |p| (k, p)));
         all.any(|(keyspace, partition)| history.holds(me, *keyspace, partition))

@@ -1,4 +1,5 @@
-//! Fetching partitions, page after page, from who has them; and giving pages.
+//! Fetches partitions page by page from existing replicas, and limits the pages that this node
+//! serves.
 
 use super::throttle::Pace;
 use super::{CopyId, Moves, PAGE_RECORDS, lock};
@@ -21,20 +22,20 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::OwnedSemaphorePermit;
 
-/// Partitions fetched at once.
+/// Maximum number of partitions fetched concurrently.
 const IN_MAX: usize = 2;
 
-/// A source answers from its disk.
+/// Timeout for fetching one page, which the source reads from disk.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// While a page is paid for, it is looked so often whether another rate was ordered.
+/// While throttled, the interval between checks for a changed rate limit.
 const PAY_STEP: Duration = Duration::from_millis(500);
 
-/// After a page that failed, the next try.
+/// Delay before retrying after a page request fails.
 const AGAIN_AFTER: Duration = Duration::from_millis(250);
 
-/// Fetches these, a few at a time, beside everything else; unless some are being fetched: then these
-/// have their turn after them.
+/// Fetches partitions in a background task, a few at a time. Does nothing if a fetch task is
+/// already running, in which case a later rebalancing step picks them up.
 pub(super) fn fetch_all(moves: &Arc<Moves>, tasks: Vec<(CopyId, SyncTask)>) {
     if moves.fetching.swap(true, Ordering::AcqRel) {
         return;
@@ -46,10 +47,11 @@ pub(super) fn fetch_all(moves: &Arc<Moves>, tasks: Vec<(CopyId, SyncTask)>) {
             async move {
                 let node = &moves.node;
                 let Ok(cluster) = node.cluster() else { return };
-                // As it is now: what was readable when the list was made may be closed by now, and
-                // a long list of refusals would keep what can be fetched waiting.
+                // Re-evaluate the task against the current history. Its sources may have been
+                // closed since the list was built, and a long run of rejections would delay the
+                // partitions that can be fetched.
                 if cluster.history.bits() != id.1 {
-                    return; // the ring was cut finer: it is another part of it now
+                    return; // the partitions were split, so this ID now refers to a different range
                 }
                 let part = [(task.keyspace, task.partition)];
                 let tasks = cluster.history.to_sync_of(node.uid, part);
@@ -67,8 +69,8 @@ pub(super) fn fetch_all(moves: &Arc<Moves>, tasks: Vec<(CopyId, SyncTask)>) {
     });
 }
 
-/// From whom it fetches a partition: not all from the same one, and from none that lost data as long as
-/// another is up: that one gives no pages.
+/// Chooses the node to fetch a partition from, spreading partitions across the candidates. A node
+/// that lost data serves no pages, so it is chosen only if no other candidate is up.
 pub(super) fn source(node: &Node, cluster: &Cluster, task: &SyncTask) -> Option<Uid> {
     let others = task.candidates.iter().copied().filter(|uid| *uid != node.uid);
     let others: Vec<Uid> = others.collect();
@@ -79,12 +81,12 @@ pub(super) fn source(node: &Node, cluster: &Cluster, task: &SyncTask) -> Option<
     in_turn.clone().copied().find(gives).or_else(|| in_turn.next().copied())
 }
 
-/// Fetches a partition, page after page, from who has it.
+/// Fetches one partition page by page from an existing replica.
 async fn fetch(moves: &Moves, cluster: &Arc<Cluster>, id: CopyId, task: &SyncTask) {
     let node = &moves.node;
     let (first, last) = Token::range(task.partition, cluster.history.bits());
     let Some(from) = source(node, cluster, task) else {
-        // Nobody else is left to be read: what it has is all there is.
+        // No other replica is left to read from, so the local data is all that exists.
         moves.with(id, |copy| copy.whole = true);
         return;
     };
@@ -95,7 +97,7 @@ async fn fetch(moves: &Moves, cluster: &Arc<Cluster>, id: CopyId, task: &SyncTas
         }
         let Ok(now) = node.cluster() else { return };
         if now.history.layouts().iter().all(|layout| layout.id() != task.origin) {
-            return; // it is wanted no more
+            return; // the layout that needed this partition is no longer active
         }
         let Some(peer) = now.peers.get(&from) else { return };
         let cursor = moves.with(id, |copy| copy.cursor.clone());
@@ -115,7 +117,7 @@ async fn fetch(moves: &Moves, cluster: &Arc<Cluster>, id: CopyId, task: &SyncTas
         let until = clock::now() + PAGE_TIMEOUT;
         let page = match peer.call_on(Lane::Bulk, call::Body::Scan(ask), 0, until).await {
             Ok(answer::Body::Scan(page)) => keep_page(node, task.keyspace, page).await,
-            Ok(_) => Err("answered something else".into()),
+            Ok(_) => Err("sent an unexpected response type".into()),
             Err(error) if is_busy(&error) => {
                 tokio::time::sleep(AGAIN_AFTER).await;
                 continue;
@@ -147,13 +149,14 @@ async fn fetch(moves: &Moves, cluster: &Arc<Cluster>, id: CopyId, task: &SyncTas
                     copy.why = why;
                 });
                 tokio::time::sleep(AGAIN_AFTER).await;
-                return; // another may be asked
+                return; // the next attempt may choose another source
             }
         }
     }
 }
 
-/// How many bytes came, and through which place; `None`: to the end.
+/// The size of a stored page in bytes, and the position it ends at (`None` at the end of the
+/// partition).
 type PageKept = (u64, Option<(Token, Bytes)>);
 
 async fn keep_page(
@@ -162,15 +165,15 @@ async fn keep_page(
     page: ScanAnswer,
 ) -> Result<PageKept, String> {
     if page.no_vote {
-        return Err("lost data, and is not level yet".into());
+        return Err("lost data and is not in sync yet".into());
     }
     let (mut bytes, mut merging) = (0, Vec::with_capacity(page.entries.len()));
     for entry in page.entries {
         bytes += (entry.key.len() + entry.object.len()) as u64;
         let key = Key::new(keyspace, entry.key).map_err(|error| error.to_string())?;
         let object = Object::decode(entry.object);
-        let object = object.map_err(|error| format!("sent a copy that is {error}"))?;
-        // What the source cannot tell this node cannot know either.
+        let object = object.map_err(|error| format!("sent a record that cannot be decoded: {error}"))?;
+        // A record that is partial on the source stays partial here.
         merging.push(node.store.merge(key, object.with_partial(entry.partial)));
     }
     for merged in join_all(merging).await {
@@ -190,13 +193,13 @@ fn is_paused(node: &Node) -> bool {
     node.cluster().is_ok_and(|cluster| cluster.history.control().paused)
 }
 
-/// Waits as long as these bytes take at the rate in force, less while requests are slow. All that a
-/// node fetches shares it.
+/// Sleeps for as long as `bytes` take at the current rate limit, which is lowered while client
+/// requests are slow. All of a node's fetches share the limit.
 async fn pay(moves: &Moves, from: &Peer, bytes: u64) {
     let node = &moves.node;
     let is_busy = node.intake.is_busy() || from.is_busy();
     let until = lock(&moves.pace).pay(clock::now(), moves.rate_in_force(), is_busy, bytes);
-    // In steps: whoever orders another rate, or stops it, waits no longer than one.
+    // Sleep in short steps, so that a rate change or a pause takes effect promptly.
     let ordered = moves.rate_in_force();
     while clock::now() < until && moves.rate_in_force() == ordered && !is_paused(node) {
         tokio::time::sleep_until(until.min(clock::now() + PAY_STEP).into()).await;
@@ -207,19 +210,20 @@ async fn pay(moves: &Moves, from: &Peer, bytes: u64) {
 }
 
 impl Moves {
-    /// Bytes a second that this node may fetch; 0: no bound.
+    /// Returns this node's current fetch rate limit in bytes per second, or 0 if it is unlimited.
     pub fn rate_in_force(&self) -> u64 {
         let cluster = self.node.cluster().ok();
         let ordered = cluster.and_then(|cluster| cluster.history.control().bytes_per_second);
         ordered.unwrap_or(self.usual_rate)
     }
 
-    /// A place among the pages that are given at once.
+    /// Acquires a permit to serve one transfer page.
     ///
     /// # Errors
-    /// There is none: the asker comes back.
+    ///
+    /// Returns an overload error if no permit is free. The requesting node then retries.
     pub fn place_out(&self) -> Result<OwnedSemaphorePermit, Failure> {
         let place = Arc::clone(&self.out).try_acquire_owned();
-        place.map_err(|_| errors::overloaded("it gives as many pages as it may"))
+        place.map_err(|_| errors::overloaded("too many concurrent transfer page requests"))
     }
 }

@@ -1,4 +1,4 @@
-//! How far copies have come, and what keeps them.
+//! Reports the progress of partition transfers and the reasons for stalls.
 
 use super::{ATTENTION_AFTER, Copy, CopyId, Moves, lock};
 use kvd_cluster::node::Cluster;
@@ -12,16 +12,17 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// What waits for less is not stuck: steps wait for each other, and what failed is tried again within
-/// a second.
+/// How long a step must wait before it counts as stalled. Shorter waits are normal, because steps
+/// depend on each other and failures are retried within a second.
 const STUCK_AFTER_MS: u64 = 10_000;
 
-/// Whether something has waited for so long that somebody should be told.
+/// Returns whether a wait has lasted long enough to be reported as a stall.
 fn is_stuck(since_ms: u64, now_ms: u64) -> bool {
     now_ms.saturating_sub(since_ms) >= STUCK_AFTER_MS
 }
 
-/// What does not get on. A look gathers it anew; shown is what the last whole look found.
+/// The steps that are not making progress. Each rebalancing pass collects them anew, and the result
+/// of the last complete pass is reported.
 #[derive(Debug, Default)]
 pub(super) struct Waits {
     shown: Vec<Stuck>,
@@ -37,7 +38,7 @@ impl Waits {
         self.found.clear();
     }
 
-    /// Partitions that wait for the same are told as one.
+    /// Records a waiting step. Partitions that wait for the same reason are merged into one entry.
     fn add(&mut self, it: Stuck) {
         match self.found.iter_mut().find(|other| is_same(other, &it)) {
             Some(same) => same.more += 1 + it.more,
@@ -48,7 +49,8 @@ impl Waits {
     pub(super) fn end(&mut self, now_ms: u64) {
         for it in &mut self.found {
             let before = self.shown.iter().find(|other| is_same(other, it));
-            // Where fewer wait than before, some have got on.
+            // If fewer partitions are waiting than before, there was progress, so restart the
+            // timer.
             let before = before.filter(|before| before.more <= it.more);
             it.since_ms = before.map_or(now_ms, |before| before.since_ms);
         }
@@ -79,9 +81,9 @@ pub(super) fn note_stuck(moves: &Moves, cluster: &Cluster, task: &SyncTask, from
     });
 }
 
-/// Others, down, that have a step to do for which everybody waits.
+/// Records the down nodes whose pending steps block the layout transition.
 pub(super) fn stuck_by_others(moves: &Moves, cluster: &Cluster) {
-    // One that has just been made a member is linked to in a moment.
+    // A node that has just joined is about to be connected, so it does not count as down.
     let is_down = |peer: &&Arc<Peer>| !peer.is_usable() && !peer.is_new();
     let down = cluster.peers.values().filter(is_down);
     let down: BTreeMap<Uid, String> = down.map(|peer| (peer.uid, peer.why_not())).collect();
@@ -126,7 +128,7 @@ pub(super) fn stuck_by_others(moves: &Moves, cluster: &Cluster) {
     }
 }
 
-/// How much of a copy is fetched, 0 to 1.
+/// Returns the fraction of a partition that has been fetched, from 0 to 1.
 fn ratio(copy: &Copy, bits: u32, partition: u32) -> f64 {
     if copy.whole {
         return 1.0;
@@ -137,7 +139,7 @@ fn ratio(copy: &Copy, bits: u32, partition: u32) -> f64 {
 }
 
 impl Moves {
-    /// How many copies this node has fetched for each layout that gives it some.
+    /// Returns the number of partition copies that this node has fetched for each layout.
     pub fn fetched(&self) -> Vec<Fetched> {
         let mut all: BTreeMap<LayoutId, f64> = BTreeMap::new();
         for ((_, bits, partition, origin), copy) in lock(&self.copies).iter() {
@@ -150,7 +152,7 @@ impl Moves {
         all.into_iter().map(one).collect()
     }
 
-    /// How far this node is with its moves.
+    /// Returns the status of this node's partition transfers.
     pub fn here(&self) -> NodeMoves {
         let Ok(cluster) = self.node.cluster() else { return NodeMoves::default() };
         let now_ms = clock::now_ms();
@@ -181,15 +183,14 @@ impl Moves {
         }
     }
 
-    /// What has kept this node's moves, if nothing got on for so long that somebody should look; of
-    /// several the first.
+    /// Returns the oldest stall on this node if nothing has progressed for [`ATTENTION_AFTER`].
     pub fn stands_still(&self) -> Option<Stuck> {
         let cluster = self.node.cluster().ok().filter(|cluster| !cluster.history.is_settled())?;
         let moved_at_ms = self.moved_at_ms.load(Ordering::Relaxed);
         first_that_stands_still(self.stuck(&cluster), moved_at_ms, clock::now_ms())
     }
 
-    /// What does not get on here, and why.
+    /// Returns the stalled steps on this node, with their reasons.
     fn stuck(&self, cluster: &Cluster) -> Vec<Stuck> {
         let now_ms = clock::now_ms();
         let mut stuck = lock(&self.waits).stuck(now_ms);
@@ -206,7 +207,7 @@ impl Moves {
                 more: 0,
             });
         }
-        // While it stays nobody waits for it to be rid of that.
+        // A blocked handoff stalls the transition only if this node is leaving.
         let leaves = cluster.layout.member(self.node.uid).is_none();
         let keeps = lock(&self.keeps).clone();
         if let Some((why, since_ms)) = keeps.filter(|(_, since)| leaves && is_stuck(*since, now_ms))
@@ -224,7 +225,7 @@ fn first_that_stands_still(stuck: Vec<Stuck>, moved_at_ms: u64, now_ms: u64) -> 
     (stood_ms > ATTENTION_AFTER.as_millis() as u64).then_some(first)
 }
 
-/// Why a copy does not get on, if it has not for long.
+/// Returns why a transfer is stalled, or an empty string if it has not been stalled for long.
 fn why_not(copy: &Copy, now_ms: u64) -> String {
     match is_stuck(copy.since_ms, now_ms) {
         true => copy.why.clone(),
@@ -248,11 +249,11 @@ mod tests {
         let told = |moved_at_ms, now_ms| first_that_stands_still(both(), moved_at_ms, now_ms);
         assert_eq!(told(0, 70_001).unwrap().why, "first");
         assert_eq!(told(0, 70_000), None);
-        assert_eq!(told(30_000, 80_000), None, "something got on since");
+        assert_eq!(told(30_000, 80_000), None, "there was progress after the stall began");
         assert_eq!(first_that_stands_still(Vec::new(), 0, 90_000), None);
     }
 
-    /// So many partitions wait for the same.
+    /// Runs one pass in which `partitions` partitions wait for the same reason.
     fn look(waits: &mut Waits, partitions: u32, now_ms: u64) -> Vec<Stuck> {
         waits.begin();
         let one = |partition| Stuck { partition, why: "n2 is busy".into(), ..Stuck::default() };
@@ -268,9 +269,9 @@ mod tests {
         assert_eq!(look(&mut waits, 83, 10_999), []);
         let stuck = look(&mut waits, 83, 11_000);
         assert_eq!((stuck.len(), stuck[0].more, stuck[0].since_ms), (1, 82, 1_000));
-        assert_eq!(look(&mut waits, 12, 11_500), [], "the others have got on");
+        assert_eq!(look(&mut waits, 12, 11_500), [], "the other partitions made progress");
         assert_eq!(look(&mut waits, 0, 12_000), []);
-        assert_eq!(look(&mut waits, 12, 30_000), [], "it is another wait");
+        assert_eq!(look(&mut waits, 12, 30_000), [], "a new wait restarts the timer");
         assert_eq!(look(&mut waits, 12, 40_000).len(), 1);
     }
 }

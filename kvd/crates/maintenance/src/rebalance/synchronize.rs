@@ -1,4 +1,5 @@
-//! Comparing copies with the replicas that the history names, and letting others compare.
+//! Runs anti-entropy with the replicas that a layout transition requires, and decides whether peers
+//! may do so with this node.
 
 use super::Moves;
 use crate::repair::anti_entropy::{self, Work, WorkId};
@@ -17,17 +18,17 @@ use proto::v1::TreeCall;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// A partition that has to be made level with others.
+/// A partition that must be synchronized with other replicas.
 pub(super) struct Need {
     pub(super) keyspace: KeyspaceId,
     pub(super) partition: u32,
-    /// The layout that began the new set of replicas it is for, if it is for one.
+    /// The layout that introduced the new replica set, if the sync is for one.
     pub(super) origin: Option<LayoutId>,
-    /// As a replica of which layout the others are asked.
+    /// The layout under which the peers are queried as replicas.
     pub(super) under: LayoutId,
-    /// Who may be asked, this node left out.
+    /// The replicas that may be used, excluding this node.
     pub(super) candidates: Vec<Uid>,
-    /// With how many of them at least.
+    /// The minimum number of candidates that must be in sync.
     pub(super) needed: usize,
 }
 
@@ -37,20 +38,21 @@ impl Need {
     }
 }
 
-/// Which partitions are level, and what is wrong with those that could not be compared with.
+/// Whether each partition is in sync, and the error for each peer that could not be synchronized.
 pub(super) struct Levelled {
     pub(super) done: Vec<bool>,
     pub(super) why: BTreeMap<Uid, String>,
 }
 
-/// Compares these copies with all others that are alive, with as many as each needs at least, and
-/// makes them equal.
+/// Synchronizes each partition with all its live candidates, and with at least the number that it
+/// requires.
 pub(super) async fn bring_level(moves: &Moves, cluster: &Arc<Cluster>, needs: &[Need]) -> Levelled {
     let Compared { level, why } = compare_all(moves, cluster, needs).await;
     Levelled { done: level.iter().map(Result::is_ok).collect(), why }
 }
 
-/// Which partitions are level, or else whom that waits for, if there is anybody; and why.
+/// For each partition, either success or the peer that it is waiting for, if any. Also holds the
+/// error for each peer.
 struct Compared {
     level: Vec<Result<(), Option<Uid>>>,
     why: BTreeMap<Uid, String>,
@@ -80,9 +82,9 @@ async fn compare_all(moves: &Moves, cluster: &Arc<Cluster>, needs: &[Need]) -> C
             )
         })
     });
-    // How many stand for all that was acknowledged, of each.
+    // For each partition, count the in-sync peers that have not lost acknowledged writes.
     let mut equal = vec![0; needs.len()];
-    // Beside each other: they wait for the same checkpoints.
+    // Run the rounds concurrently, because they wait for the same checkpoints.
     for (uid, wanted, outcome) in join_all(comparing.collect::<Vec<_>>()).await {
         let (unlike, why) = match outcome {
             Ok((unlike, why)) => (Some(unlike), why),
@@ -100,7 +102,7 @@ async fn compare_all(moves: &Moves, cluster: &Arc<Cluster>, needs: &[Need]) -> C
             compared.why.insert(uid, why);
         }
     }
-    // One that was taken to be dead may have come back meanwhile.
+    // A peer that was considered dead may have come back in the meantime.
     let is_dead = |uid: &Uid| standings[uid] == Standing::Dead;
     let is_back = |uid: &Uid| is_dead(uid) && standing(node, cluster, *uid) != Standing::Dead;
     for ((level, need), equal) in compared.level.iter_mut().zip(needs).zip(equal) {
@@ -112,8 +114,8 @@ async fn compare_all(moves: &Moves, cluster: &Arc<Cluster>, needs: &[Need]) -> C
     compared
 }
 
-/// Whom to compare with for which of the needs. What waits for somebody is not compared yet: nothing
-/// would come of it.
+/// Chooses the peers to synchronize each partition with. A partition that is waiting for a peer is
+/// skipped, because it could not complete.
 fn choose(
     cluster: &Cluster,
     needs: &[Need],
@@ -137,9 +139,9 @@ fn choose(
     (compared, chosen)
 }
 
-/// How this replica is, to be compared with.
+/// Classifies a replica's availability as an anti-entropy partner.
 fn standing(node: &Node, cluster: &Cluster, uid: Uid) -> Standing {
-    let Some(peer) = cluster.peers.get(&uid) else { return Standing::Dead }; // it is no member
+    let Some(peer) = cluster.peers.get(&uid) else { return Standing::Dead }; // not a member
     match (peer.is_usable(), peer.has_lost_data()) {
         (true, false) => Standing::There,
         (true, true) => Standing::Lossy,
@@ -151,20 +153,21 @@ fn standing(node: &Node, cluster: &Cluster, uid: Uid) -> Standing {
     }
 }
 
-/// Why nothing can be compared with this replica; nothing if it will be in a moment.
+/// Returns why a replica cannot be synchronized with, or `None` if it has just joined and is about
+/// to be connected.
 fn why_not(cluster: &Cluster, uid: Uid) -> Option<String> {
     match cluster.peers.get(&uid) {
         Some(peer) if peer.is_new() => None,
-        Some(peer) if peer.is_usable() => Some("it lost data, and is not level yet".into()),
+        Some(peer) if peer.is_usable() => Some("it lost data and is not in sync yet".into()),
         Some(peer) => {
             let why = peer.why_not();
-            Some(format!("it may have writes that no other replica has, and is away: {why}"))
+            Some(format!("it is unreachable and may hold writes that no other replica has: {why}"))
         }
-        None => Some("is no member".into()),
+        None => Some("it is not a cluster member".into()),
     }
 }
 
-/// Compares copies as their tasks say; returns those that are level.
+/// Runs anti-entropy for the given tasks, and returns those that are now in sync.
 pub(super) async fn compare(
     moves: &Moves,
     cluster: &Arc<Cluster>,
@@ -201,8 +204,8 @@ fn need_of(
     (candidates, needed): (&[Uid], usize),
 ) -> Need {
     let others = candidates.iter().copied().filter(|uid| *uid != node.uid);
-    // What it holds itself it need not ask for, if that is all it should. Of its own config it is
-    // one too: W others are level there, and it asks N-W of them.
+    // This node counts as one of the required replicas if it is a candidate and has not lost data.
+    // In its own replica set, W other replicas are in sync, so it needs to query N-W of them.
     let counts = candidates.contains(&node.uid) && node.vote.is_given();
     Need {
         keyspace: task.keyspace,
@@ -214,17 +217,17 @@ fn need_of(
     }
 }
 
-/// Whether this node may be compared with for a new set of replicas: it knows of them, has lost
-/// nothing, and is still read under the layout that they come from.
+/// Checks that a peer may synchronize with this node for a new replica set. This node must know
+/// that set, must not have lost data, and must still be readable under the previous layout.
 pub async fn may_compare(node: &Arc<Node>, from: Uid, ask: &TreeCall) -> Result<(), Failure> {
     let (Some(origin), Some(under)) = (layout_id(&ask.layout_id), layout_id(&ask.under)) else {
-        return Ok(()); // no more than a repair
+        return Ok(()); // an ordinary repair, not part of a layout transition
     };
     if !exchange::learn_of(node, from, origin).await {
         return Err(errors::layout_stale());
     }
     if !node.vote.is_given() && !ask.lossy {
-        return Err(errors::argument("it lost data", "it is not level yet"));
+        return Err(errors::argument("this node lost data", "it is not in sync yet"));
     }
     let cluster = node.cluster()?;
     let history = &cluster.history;

@@ -1,31 +1,33 @@
-//! How fast copies are fetched, so that requests come first.
+//! Adaptive rate limiting for partition transfers, which gives client requests priority.
 
 use std::time::{Duration, Instant};
 
-/// So often the share of the rate changes, at most: a request's round trip has to show it first.
+/// Minimum interval between rate adjustments, so that request latency can reflect the previous one.
 const STEP: Duration = Duration::from_millis(250);
 
-/// Halved so often at most: what stands back for requests that never cease must still end.
+/// Maximum number of times that the rate is halved, so that transfers finish even under sustained
+/// load.
 const HALVINGS_MAX: u32 = 6;
 
-/// Never below this, bytes a second, for requests' sake.
+/// The lowest rate that backing off can reach, in bytes per second.
 const FLOOR: u64 = 1024 * 1024;
 
-/// What a rate without a bound is taken for once requests are slow.
+/// The base rate for backing off when no limit is configured, in bytes per second.
 const BOUNDLESS: u64 = 1024 * 1024 * 1024;
 
-/// The rate is halved as long as requests take much longer than they can, and doubled, up to what
-/// is ordered, as long as they do not.
+/// An adaptive rate limiter. It halves the rate while requests are much slower than normal, and
+/// otherwise doubles it up to the configured limit.
 #[derive(Debug, Default)]
 pub(super) struct Pace {
     halvings: u32,
     stepped: Option<Instant>,
-    /// What was fetched is paid for by then.
+    /// The time at which the bytes fetched so far are within the rate limit.
     paid: Option<Instant>,
 }
 
 impl Pace {
-    /// When `bytes` more, just fetched, are paid for, at `ordered` bytes a second (0: no bound).
+    /// Accounts for `bytes` that were just fetched, and returns when the next fetch may start.
+    /// `limit` is in bytes per second, and 0 means unlimited.
     pub(super) fn pay(&mut self, now: Instant, ordered: u64, is_busy: bool, bytes: u64) -> Instant {
         self.step(now, is_busy);
         let rate = self.rate(ordered);
@@ -71,7 +73,7 @@ mod tests {
         assert_eq!(pace.pay(now, MIB, false, MIB), now + Duration::from_secs(2));
         let later = now + Duration::from_secs(9);
         assert_eq!(pace.pay(later, MIB, false, MIB), later + Duration::from_secs(1));
-        assert_eq!(pace.pay(later, 0, false, MIB), later, "no bound");
+        assert_eq!(pace.pay(later, 0, false, MIB), later, "unlimited rate");
     }
 
     #[test]
@@ -80,13 +82,13 @@ mod tests {
         let mut rate_after = |is_busy: bool| {
             now += STEP;
             pace.step(now, is_busy);
-            pace.step(now, is_busy); // no more than once in a while
+            pace.step(now, is_busy); // a second call within the interval has no effect
             [64 * MIB, MIB / 2, 0].map(|ordered| pace.rate(ordered))
         };
         assert_eq!(rate_after(true), [32 * MIB, MIB / 2, 512 * MIB]);
         assert_eq!(rate_after(true), [16 * MIB, MIB / 2, 256 * MIB]);
         let lowest = (0..10).map(|_| rate_after(true)).last();
-        assert_eq!(lowest, Some([MIB, MIB / 2, 16 * MIB]), "it goes on");
+        assert_eq!(lowest, Some([MIB, MIB / 2, 16 * MIB]), "the rate never drops to zero");
         let highest = (0..10).map(|_| rate_after(false)).last();
         assert_eq!(highest, Some([64 * MIB, MIB / 2, 0]));
     }

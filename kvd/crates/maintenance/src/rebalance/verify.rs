@@ -1,6 +1,6 @@
-//! Proof before copies are given up. What two nodes compare are sums of what was written: of a copy
-//! that has rotted since they say nothing. So whoever is to hold a partition without this node reads
-//! all it has of it first, and heals what is damaged, from this node too, as long as that is there.
+//! Verifies the new replicas before this node drops its copy of a partition. Merkle hashes describe
+//! what was written, so they do not reveal later corruption. Each new owner therefore scrubs the
+//! partition first, and can repair corrupt records from this node while its copy still exists.
 
 use super::synchronize::Need;
 use super::{Moves, lock};
@@ -19,23 +19,26 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-/// A peer says how far it is after so long, and what it reads meanwhile may make it later.
+/// How long a peer verifies before it responds with its progress. A read in progress may delay the
+/// response.
 const ANSWER_AFTER: Duration = Duration::from_secs(1);
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// One look waits for proofs so long, unless none has come by then: what is proven can be given up.
+/// How long one cleanup pass waits for verification, so that verified partitions can be dropped.
+/// The pass waits longer if none has been verified yet.
 const LOOK_MAX: Duration = Duration::from_secs(10);
 
-/// A proof is as good as new for so long: while others are waited for it is not asked for again.
+/// How long a verification remains valid, so that it is not repeated while waiting for other peers.
 const PROOF_LASTS: Duration = Duration::from_secs(3600);
 
-/// What others have proven of their copies.
+/// The partitions that each peer has verified.
 #[derive(Debug, Default)]
 pub(super) struct Proofs(BTreeMap<Uid, Proof>);
 
 #[derive(Debug)]
 struct Proof {
-    /// What this node's link to it began with: after a restart its disk may be another.
+    /// When the connection to the peer was established. A reconnect invalidates the verification,
+    /// because the peer may have restarted with another disk.
     connected_ms: u64,
     since: Instant,
     parts: Parts,
@@ -57,7 +60,7 @@ impl Proofs {
         partitions.for_each(|partition| _ = proof.parts.insert(bits, partition));
     }
 
-    /// Nothing is given up any more.
+    /// Forgets all verifications once there is nothing left to drop.
     pub(super) fn clear(&mut self) {
         self.0.clear();
     }
@@ -69,8 +72,9 @@ impl Proof {
     }
 }
 
-/// Has as many candidates of each of these prove their copies as it needs, and leaves of those that
-/// are up only those that have. Says why others have not yet.
+/// Asks the required number of candidates to verify each partition, then removes the live
+/// candidates that have not verified it. Returns the error for each peer whose verification is
+/// incomplete.
 pub(super) async fn by_heirs(
     moves: &Moves,
     cluster: &Cluster,
@@ -85,7 +89,7 @@ pub(super) async fn by_heirs(
         let up = need.candidates.iter().filter_map(usable);
         let (proven, others): (Vec<_>, Vec<_>) = up.partition(|peer| has(peer, need.partition));
         let lacking = need.needed.saturating_sub(proven.len()).min(others.len());
-        // Others the next time: one may fail.
+        // Rotate through the candidates on each pass, in case one keeps failing.
         for step in 0..lacking {
             let peer = others[turn.wrapping_add(step) % others.len()];
             asked.entry(peer.uid).or_default().insert(need.partition);
@@ -103,7 +107,8 @@ pub(super) async fn by_heirs(
     asking.into_iter().filter_map(|(uid, outcome)| Some((uid, outcome.err()?))).collect()
 }
 
-/// Has a peer prove its copies of these partitions, as far as it gets in time.
+/// Asks a peer to verify its copies of these partitions, and records those that it completes in
+/// time.
 async fn ask(
     moves: &Moves,
     peer: &Peer,
@@ -113,12 +118,12 @@ async fn ask(
     let until = clock::now() + LOOK_MAX;
     let span = |partition: &u32| Span::of_partition(*partition, 1 << bits);
     let mut left: Vec<Span> = partitions.iter().map(span).collect();
-    left.dedup(); // more partitions than leaves
+    left.dedup(); // several partitions can share a Merkle leaf
     let mut waiting = partitions;
     let mut has_come = false;
     while !left.is_empty() {
         if has_come && clock::now() >= until {
-            return Err("still reading its copies, to prove them".into());
+            return Err("still verifying its partitions".into());
         }
         let rest = left.split_off(left.len().min(SPANS_MAX));
         let asked = left.clone();
@@ -128,20 +133,20 @@ async fn ask(
         left = match peer.call_on(Lane::Bulk, body, bytes, clock::now() + CALL_TIMEOUT).await {
             Ok(answer::Body::Prove(answer)) => {
                 let left = answer.left.iter().map(|it| Span::checked(it.first, it.leaves));
-                left.collect::<Option<_>>().ok_or("sent spans that are none")?
+                left.collect::<Option<_>>().ok_or("sent invalid Merkle tree spans")?
             }
-            Ok(_) => return Err("answered something else".into()),
-            // An older kvd: all it can say is what its sums say.
+            Ok(_) => return Err("sent an unexpected response type".into()),
+            // An older release cannot verify on request, so rely on its Merkle hashes.
             Err(CallError::Refused(error)) if error.code() == ErrorCode::ArgumentInvalid => {
                 Vec::new()
             }
             Err(error) => return Err(error.text()),
         };
         if left == asked {
-            return Err("compacting, and can prove its copies only after that".into());
+            return Err("cannot verify its partitions until its compaction finishes".into());
         }
         left.extend(rest);
-        // They are in order, as they were asked for.
+        // The remaining spans are sorted, as they were in the request.
         let is_left = |partition: &u32| {
             let whole = span(partition);
             let next = left.partition_point(|it| it.end() <= whole.first);
@@ -158,13 +163,14 @@ async fn ask(
 }
 
 impl Moves {
-    /// Proves this node's copies in these spans for a peer that is to give up its own.
+    /// Verifies this node's records in the requested spans, for a peer that is about to drop its
+    /// own copy.
     pub async fn proof_asked(&self, ask: ProveCall) -> Result<ProveAnswer, Failure> {
         let spans = ask.spans.iter().map(|span| Span::checked(span.first, span.leaves));
         let spans: Option<Vec<Span>> = spans.collect();
         let spans = spans.filter(|spans| spans.len() <= SPANS_MAX);
         let spans = spans.ok_or_else(|| {
-            errors::argument("the spans are no spans", "too many, or beyond the ring")
+            errors::argument("invalid Merkle tree spans", "there are too many, or they extend beyond the ring")
         })?;
         let until = clock::now() + ANSWER_AFTER;
         let mut left = spans.into_iter();

@@ -1,5 +1,5 @@
-//! One comparison of this node's copies with a peer's, and making equal what differs. A round costs a
-//! call for each keyspace when nothing does.
+//! One anti-entropy round: compares this node's data with a peer's and repairs the differences. If
+//! nothing differs, a round costs one call per keyspace.
 
 use super::merkle_tree::Tree;
 use bytes::Bytes;
@@ -25,57 +25,62 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Leaves whose digests are had of both sides at once, at most.
+/// Maximum number of leaves whose digests are fetched from both sides concurrently.
 const LEAVES_MAX: usize = 64;
 
-/// Keys that are read, joined and sent at once, at most. So many objects are in memory.
+/// Maximum number of keys that are read, merged and sent concurrently. This bounds the number of
+/// objects in memory.
 const KEYS_MAX: usize = 16;
 
-/// Leaves a round looks at again because their sums differ though what is in them does not, at
-/// most. The rest have their turn in later rounds.
+/// Maximum number of leaves that a round rechecks because their hashes differ although their
+/// records match. Later rounds handle the rest.
 const SUSPECTS_MAX: usize = 64;
 
 const TREE_TIMEOUT: Duration = Duration::from_secs(30);
 const KEY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// For fresh sums a peer makes a checkpoint and merges its runs, beside whatever is written to it.
+/// Timeout for requesting up-to-date hashes. The peer must first checkpoint and merge its sorted
+/// runs while still accepting writes.
 const FRESH_TIMEOUT: Duration = Duration::from_secs(600);
 const PROBE_EVERY: Duration = Duration::from_secs(2);
 
-/// Before each batch of work a busy peer is left alone for so long, at most: repair gets slow, and
-/// does not stand still.
+/// Maximum time to back off from a busy peer before each batch, so that repair slows down but never
+/// stops.
 const STAND_BACK_MAX: Duration = Duration::from_millis(500);
 const STAND_BACK_STEP: Duration = Duration::from_millis(50);
 
-/// A comparison under way.
+/// An anti-entropy round in progress.
 pub struct Round<'a> {
     node: &'a Arc<Node>,
     tree: &'a Tree,
     cluster: &'a Arc<Cluster>,
     peer: &'a Arc<Peer>,
-    /// Both sides' sums are of this round.
+    /// Whether both sides have brought their hashes up to date during this round.
     is_fresh: bool,
-    /// Leaves whose sums differ, and what is in them does not.
+    /// Leaves whose hashes differ although their records match.
     suspects: Vec<(KeyspaceId, u32)>,
-    /// Leaves of this node's tree that were wrong, and rebuilt.
+    /// The number of leaves in this node's tree that were wrong and have been rebuilt.
     pub rebuilt: u64,
-    /// Keys found unlike and not made equal.
+    /// The number of divergent keys that could not be repaired.
     pub left: u64,
-    /// Why, of one of them.
+    /// The error for one of the unrepaired keys.
     pub why: String,
-    /// Where they are.
+    /// The locations of the unrepaired keys.
     unlike: Unlike<WorkId>,
-    /// It is for a new set of replicas: the layout that began it, which the peer has to know, and
-    /// that under which it is still to be read.
+    /// Set if the round is part of a layout transition. Holds the layout that introduced the new
+    /// replica set, which the peer must know, and the layout under which the peer must still be
+    /// readable.
     moves: Option<(LayoutId, LayoutId)>,
-    /// Told of keys that it made equal; none: copies move, which is no repair.
+    /// A callback that receives the number of repaired keys. It is `None` during rebalancing, which
+    /// does not count as repair.
     on_repaired: Option<&'a (dyn Fn(u64) + Send + Sync)>,
-    /// The peer has lost data: what it has is taken, and what it lacks is for its own rounds.
+    /// Whether the peer has lost data. If so, this round only merges the keys that the peer has,
+    /// and leaves the peer to fetch the rest in its own rounds.
     is_lossy: bool,
 }
 
 impl<'a> Round<'a> {
-    /// One that begins. `on_repaired` is told of keys as they are made equal.
+    /// Creates a round. `on_repaired` is called with the number of keys in each repaired batch.
     pub fn new(
         (node, tree): (&'a Arc<Node>, &'a Tree),
         cluster: &'a Arc<Cluster>,
@@ -100,16 +105,18 @@ impl<'a> Round<'a> {
     }
 }
 
-/// Spans of a keyspace, as replicas of a layout; and for a new set of replicas, the layout that began
-/// that: the peer has to know it, and to be read under the other from the beginning to the end.
+/// The Merkle tree spans to compare, grouped by keyspace, by the layout under which the peer is a
+/// replica, and, for a layout transition, by the layout that introduced the new replica set. The
+/// peer must know the new layout and remain readable under the old one for the whole round.
 pub type Work = BTreeMap<WorkId, Vec<Span>>;
 pub type WorkId = (KeyspaceId, LayoutId, Option<LayoutId>);
 
-/// Makes this node's copies and a peer's equal in these spans; says what could not be made so, and
-/// why, of one of them. Of one that `is_lossy` it takes what that has, and no more.
+/// Synchronizes the given spans with a peer. Returns the ranges that still differ and the error for
+/// one of them. If `is_lossy` is set, only the keys that the peer has are merged.
 ///
 /// # Errors
-/// Why nothing can be said.
+///
+/// Fails if the round was aborted, so that nothing is known about any span.
 pub async fn level(
     (node, tree): (&Arc<Node>, &Tree),
     cluster: &Arc<Cluster>,
@@ -134,36 +141,40 @@ pub async fn level(
         }
     }
     round.look_again().await?;
-    // Without how many: who waits for long is known by what it waits for.
+    // Omit the key count from the message, because long stalls are identified by an unchanging
+    // reason.
     Ok((round.unlike, round.why))
 }
 
-/// What became of a key that seemed unlike.
+/// The outcome of repairing a key that appeared to differ.
 enum Mended {
-    /// It was equal by then: a write had just been on its way.
+    /// The copies were already equal, because the difference was a write in flight.
     Equal,
     Repaired,
     Left(String),
 }
 
 impl Round<'_> {
-    /// Compares all that both hold.
+    /// Compares and repairs all partitions that both nodes hold.
     ///
     /// # Errors
-    /// Why it broke off.
+    ///
+    /// Returns the reason if the round was aborted.
     pub async fn compare(&mut self) -> Result<(), String> {
         let cluster = self.cluster;
         for keyspace in cluster.layout.keyspaces().values() {
             let history = &cluster.history;
             let mut spans = shared(&cluster.layout, keyspace.n, self.node.uid, self.peer.uid);
             if !self.node.vote.is_given() && !history.is_settled() {
-                // What it lost it has to have back from everybody, or the moves wait for its vote.
+                // After data loss, sync with the replicas of every active layout. Otherwise the
+                // transition would keep waiting for this node to count toward read quorums.
                 let both = history.shared(keyspace.id(), self.node.uid, self.peer.uid);
                 let span = |partition| Span::of_partition(partition, 1 << history.bits());
                 spans = both.into_iter().map(span).collect();
-                spans.dedup(); // more partitions than leaves
+                spans.dedup(); // several partitions can share a Merkle leaf
             } else if !history.is_settled() {
-                // Where copies move, that is not for a repair to do: it knows no bound.
+                // Skip partitions in transition. They are left to rebalancing, because repair is
+                // not rate limited.
                 spans.retain(|span| history.configs(keyspace.id(), span.token()).len() == 1);
             }
             self.compare_keyspace(keyspace.id(), spans).await?;
@@ -171,7 +182,8 @@ impl Round<'_> {
         self.look_again().await
     }
 
-    /// Was something closed meanwhile, writers may have passed it by.
+    /// Compares spans, then checks that the peer's replica set was not closed in the meantime.
+    /// Writes may have bypassed a closed set.
     async fn compare_unclosed(
         &mut self,
         keyspace: KeyspaceId,
@@ -210,8 +222,8 @@ impl Round<'_> {
         }
     }
 
-    /// What the peer has promised so far binds this node too, once its word counts where the peer's did, or did
-    /// while this one had lost what it had promised itself.
+    /// Raises this node's ballot floor to cover the peer's Paxos promises. Those promises must bind
+    /// this node once it votes in the peer's place, or after it has lost its own promises.
     async fn heed_promises(&self, keyspace: KeyspaceId) -> Result<(), String> {
         if !keyspace.is_linearizable() {
             return Ok(());
@@ -219,7 +231,7 @@ impl Round<'_> {
         let ask = TreeCall { keyspace: keyspace.0, ..TreeCall::default() };
         let answer = self.call(call::Body::Tree(ask), 0).await.map_err(|error| error.text())?;
         let answer::Body::Tree(answer) = answer else {
-            return Err("answered something else".into());
+            return Err("sent an unexpected response type".into());
         };
         let done = self.node.store.forget_ballots(answer.ballots).await;
         done.map_err(|_| "storage stopped")?.map_err(|error| error.to_string())
@@ -241,7 +253,8 @@ impl Round<'_> {
         self.peer.call_on(Lane::Bulk, body, bytes, clock::now() + TREE_TIMEOUT).await
     }
 
-    /// Asks for fresh sums, which may take minutes. Empty calls meanwhile detect a dead link in the usual time.
+    /// Requests up-to-date hashes, which may take minutes. Empty probe calls detect a dead
+    /// connection within the normal timeout in the meantime.
     async fn call_patiently(&self, ask: TreeCall, bytes: usize) -> Result<answer::Body, CallError> {
         let gone = async {
             loop {
@@ -280,16 +293,16 @@ impl Round<'_> {
             false => self.call(call::Body::Tree(ask), bytes).await,
         };
         let answer::Body::Tree(answer) = answer.map_err(|error| error.text())? else {
-            return Err("answered something else".into());
+            return Err("sent an unexpected response type".into());
         };
         let sums =
             answer.sums.iter().map(|sum| Some(u128::from_be_bytes(sum[..].try_into().ok()?)));
         let sums: Option<Vec<u128>> = sums.collect();
-        sums.filter(|sums| sums.len() == count).ok_or_else(|| "sent other sums".into())
+        sums.filter(|sums| sums.len() == count).ok_or_else(|| "sent invalid Merkle hashes".into())
     }
 
-    /// What the peer has in a stretch of a leaf: records, or runs of them if it may say so and they are many;
-    /// and whether there are more.
+    /// Fetches the peer's digests for a key range in a leaf. Returns per-record digests, or digests
+    /// of runs of records if `runs` is set and there are many, and whether more remain.
     async fn their_digests(
         &self,
         keyspace: KeyspaceId,
@@ -303,10 +316,10 @@ impl Round<'_> {
         let ask = DigestsCall { keyspace: keyspace.0, place, after_key, through_key, runs };
         let answer = self.call(call::Body::Digests(ask), 0);
         let answer::Body::Digests(page) = answer.await.map_err(|error| error.text())? else {
-            return Err("answered something else".into());
+            return Err("sent an unexpected response type".into());
         };
         let digest = |it: &KeyDigest| -> Result<u128, String> {
-            let digest = it.digest[..].try_into().map_err(|_| "sent no digest")?;
+            let digest = it.digest[..].try_into().map_err(|_| "sent an invalid digest")?;
             Ok(u128::from_be_bytes(digest))
         };
         let records = page.records.iter().map(|it| Ok((it.key.clone(), Digest(digest(it)?))));
@@ -320,8 +333,8 @@ impl Round<'_> {
         Ok((records, runs, more))
     }
 
-    /// The keys that differ now in a leaf, of a window of it that begins after a key; and after which key the
-    /// next one does.
+    /// Returns the divergent keys in the window of a leaf that starts after `after`, and the key
+    /// after which the next window starts.
     async fn differing_in(
         &self,
         keyspace: KeyspaceId,
@@ -384,7 +397,7 @@ impl Round<'_> {
         keys
     }
 
-    /// Makes equal what is in these leaves, at most [`LEAVES_MAX`], window by window.
+    /// Repairs the divergent keys in up to [`LEAVES_MAX`] leaves, one window at a time.
     async fn exchange(&mut self, keyspace: KeyspaceId, leaves: &[u32]) -> Result<(), String> {
         let mut open: Vec<(u32, Option<Key>)> = leaves.iter().map(|place| (*place, None)).collect();
         let mut unlike = BTreeSet::new();
@@ -429,8 +442,8 @@ impl Round<'_> {
         Ok(())
     }
 
-    /// Joins both sides' copies of a key, on each side that lacks something, and heals what is
-    /// damaged.
+    /// Merges both copies of a key, writes the result to each side that is behind, and repairs
+    /// corrupt copies.
     async fn mend(&self, key: &Key) -> Mended {
         let deadline = clock::now() + KEY_TIMEOUT;
         let (node, cluster, peer) = (self.node, self.cluster, self.peer.uid);
@@ -439,11 +452,11 @@ impl Round<'_> {
         let (ours, theirs) = join(ours, theirs).await;
         let (ours, theirs) = match (self.readable(ours), self.readable(theirs)) {
             (Ok(ours), Ok(theirs)) => (ours, theirs),
-            (Err(error), _) => return left("this node's copy", &error),
-            (_, Err(error)) => return left("its copy", &error),
+            (Err(error), _) => return left("failed to read the local copy", &error),
+            (_, Err(error)) => return left("failed to read the peer's copy", &error),
         };
-        // This node takes over what the other holds, and whatever that has lost is missing here too:
-        // the key must not look absent.
+        // If this node is taking over the peer's data, whatever the peer has lost is missing here
+        // too. Mark the copy as partial so that the key does not appear absent.
         let takes_over =
             self.moves.is_some() || (self.on_repaired.is_some() && !node.vote.is_given());
         let is_missing = takes_over && theirs.is_partial() && !ours.is_partial();
@@ -456,7 +469,7 @@ impl Round<'_> {
                 merge_on(cluster, (Lane::Bulk, peer), key, joined.encode().into(), None, deadline)
                     .await;
             if let Err(error) = sent {
-                return left("sending it ours", &error);
+                return left("failed to send the merged copy", &error);
             }
         }
         let owed = (takes_over && key.keyspace().is_linearizable()).then(|| theirs.clone());
@@ -474,13 +487,14 @@ impl Round<'_> {
         }
     }
 
-    /// A replica of a register takes nothing below what it has promised, but for a new decision. Nor can what is
-    /// promised alone be compared: there it looks as if both had nothing.
+    /// Finishes repairing a key in a linearizable keyspace. A replica rejects values below its
+    /// promised ballot, so a new Paxos round may be needed. Promises alone cannot be compared,
+    /// because both copies then appear empty.
     ///
-    /// Who takes over what the other has lacks nothing once it has what is `owed`: all that the other had when it
-    /// was asked. What is decided later counts on nothing that this node has lost; of a key that many write, waiting
-    /// to be equal could take for ever. And to bring the other to the same may take this node's own word, which it
-    /// has only then.
+    /// A node that is taking over the peer's data is in sync once it has `owed`, the state that the
+    /// peer had when it was read. Later decisions do not depend on anything that this node has
+    /// lost, and waiting for equality could take forever on a frequently written key. Updating the
+    /// peer may also require this node's vote, which it regains only once it is in sync.
     async fn settle(
         &self,
         key: &Key,
@@ -492,7 +506,7 @@ impl Round<'_> {
         let ours_now = read_copy(node, cluster, (lane, node.uid), key, None, until);
         let theirs_now = read_copy(node, cluster, (lane, self.peer.uid), key, None, until);
         let (Ok(ours_now), Ok(theirs_now)) = join(ours_now, theirs_now).await else {
-            return Mended::Left("a copy that was just read cannot be read any more".into());
+            return Mended::Left("failed to re-read the key after merging".into());
         };
         let (ours_now, theirs_now) = (ours_now.object, theirs_now.object);
         let is_nothing = ours_now.clock().is_empty() && theirs_now.clock().is_empty();
@@ -511,8 +525,9 @@ impl Round<'_> {
         }
     }
 
-    /// The copy that was read. One that is damaged and cannot be healed now has yet to be made equal;
-    /// but no copy moves by it, and none waits for it: it holds nothing that can be read.
+    /// Extracts the object from a read result. A corrupt copy that cannot be repaired yet is an
+    /// error for a repair round. It does not block rebalancing, because it holds nothing readable
+    /// to transfer.
     fn readable(&self, held: Result<ReplicaCopy, CallError>) -> Result<Object, CallError> {
         match held {
             Err(error) if error.is_damaged_copy() && self.on_repaired.is_none() => {
@@ -522,9 +537,9 @@ impl Round<'_> {
         }
     }
 
-    /// Looks again at leaves whose sums differ though what is in them does not. Mostly a write fell
-    /// between two checkpoints, or the peer's sum is wrong, and then ours is right. If ours is
-    /// wrong even after a fresh checkpoint, it is rebuilt.
+    /// Rechecks leaves whose hashes differ although their records match. Usually a write arrived
+    /// between the two checkpoints or the peer's hash is wrong, and the local hash is correct. If
+    /// the local hash is still wrong after a new checkpoint, the leaf is rebuilt.
     async fn look_again(&mut self) -> Result<(), String> {
         let mut suspects = std::mem::take(&mut self.suspects);
         for after_checkpoint in [false, true] {
@@ -542,7 +557,7 @@ impl Round<'_> {
             }
             suspects = wrong;
         }
-        // The files change hands in a compaction: the next round will do.
+        // A compaction replaces the files, so leave the rebuild to the next round.
         if self.node.store.compaction().borrow().running {
             return Ok(());
         }
@@ -553,7 +568,8 @@ impl Round<'_> {
         Ok(())
     }
 
-    /// Lets requests go first. Says why, if the round has to end.
+    /// Backs off while the peer is busy with client requests. Returns an error if the round must be
+    /// aborted.
     async fn stand_back(&self) -> Result<(), String> {
         let until = clock::now() + STAND_BACK_MAX;
         loop {

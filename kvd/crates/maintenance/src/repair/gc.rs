@@ -1,9 +1,10 @@
-//! Takes away tombstones that every home holds and nothing needs any more: drives `kvd_core::repair::reap`. A value
-//! whose time is over is a tombstone from then on, by the clock of each of them.
+//! Tombstone collection: removes tombstones that every primary replica holds and that are no longer
+//! needed, by driving `kvd_core::repair::reap`. Each replica treats an expired value as a
+//! tombstone, according to its own clock.
 //!
-//! One home of each key sees to it. It walks the tombstones it has, asks all members about a batch
-//! of them at a time, and those of which all have said twice that nothing else is left it has
-//! removed by every home.
+//! One primary replica of each key drives the collection. It scans its tombstones and queries all
+//! members about them in batches. Once every member has confirmed twice that nothing else remains
+//! of a key, it tells all primaries to remove the tombstone.
 
 mod retire;
 
@@ -32,38 +33,41 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// How long all replicas must have held a tombstone before it goes, unless that is configured.
+/// The default tombstone grace period: how long all replicas must have held a tombstone before it
+/// is removed.
 pub const AFTER: Duration = Duration::from_secs(600);
 
-/// Tombstones asked about at once, at most: with the longest keys two MiB.
+/// Maximum number of tombstones in one query. With the longest keys, a query is 2 MiB.
 pub const BATCH_MAX: usize = 512;
 const _: () = assert!(ttl_purge::CALL_KEYS_MAX <= BATCH_MAX);
 
-/// Memory for those that wait, about. More have their turn when these are gone.
+/// Approximate memory limit for tracking tombstones in their grace period. Further tombstones are
+/// handled once these are removed.
 const RIPENING_BYTES: usize = 32 * 1024 * 1024;
 
-/// Between two walks, at most, and at least.
+/// Upper bound on the interval between collection passes. `PASS_INTERVAL_MIN` is the lower bound.
 const WALK_EVERY_MAX: Duration = Duration::from_secs(300);
 const WALK_EVERY_MIN: Duration = Duration::from_secs(1);
 
-/// A member answers from its disk.
+/// Timeout for a query, which the member answers from disk.
 const ASK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Between two batches: requests go first.
+/// Pause between batches, to give client requests priority.
 const BATCH_PAUSE: Duration = Duration::from_millis(20);
 
-/// A node's removing of tombstones.
+/// The tombstone collector of a node.
 pub struct Gc {
     node: Arc<Node>,
     tree: Arc<Tree>,
-    /// How long all must have held a tombstone. `None`: off, unless an operator asks, and then as usual.
+    /// The grace period. `None` disables automatic collection; a pass requested by an operator then
+    /// uses the default.
     after: Option<Duration>,
     view: Mutex<GcView>,
     wanted: Notify,
 }
 
 impl Gc {
-    /// That of a node.
+    /// Creates the tombstone collector for a node.
     pub fn new(node: &Arc<Node>, tree: &Arc<Tree>, after: Option<Duration>) -> Arc<Self> {
         Arc::new(Self {
             node: Arc::clone(node),
@@ -74,7 +78,7 @@ impl Gc {
         })
     }
 
-    /// Walks as long as the node runs.
+    /// Runs collection passes until the node stops.
     pub async fn run(self: Arc<Self>) {
         let every = self.after.unwrap_or(WALK_EVERY_MAX) / 4;
         let every = every.clamp(WALK_EVERY_MIN, WALK_EVERY_MAX);
@@ -114,7 +118,7 @@ impl Gc {
                 view.error = outcome.err().unwrap_or_default();
             }
             if reaped > 0 {
-                self.node.events.add(Level::Ok, format!("{reaped} tombstones reaped"));
+                self.node.events.add(Level::Ok, format!("collected {reaped} tombstones"));
             }
         }
     }
@@ -123,9 +127,10 @@ impl Gc {
         self.view.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    // === as operators see it ===
+    // === Admin commands ===
 
-    /// Has nodes walk now, or says how that is going, on every node or on one.
+    /// Starts a collection pass or reports its status, on every node or on the node named in the
+    /// request.
     pub async fn everywhere(&self, request: GcRequest) -> Result<GcReply, Failure> {
         let ask = GcCall { run: request.run };
         let understand = |answer| match answer {
@@ -140,25 +145,26 @@ impl Gc {
         Ok(GcReply { nodes: answers.into_iter().map(view).collect() })
     }
 
-    /// The same on this node alone.
+    /// Starts a collection pass or reports its status on this node.
     pub fn here(&self, ask: GcCall) -> GcView {
         if ask.run {
             self.wanted.notify_one();
         }
         let mut view = self.view().clone();
         view.node = self.node.name();
-        // A store that fails stops the node.
+        // A storage failure stops the node anyway.
         view.tombstones = self.node.store.tombstone_count().unwrap_or_default();
         view
     }
 
-    // === asked by the home that sees to it ===
+    // === Queries from the driving replica ===
 
-    /// Says what this node has of each of these, after removing those it is to.
+    /// Reports this node's state for each tombstone in the query, after removing them if the query
+    /// asks for that.
     pub async fn asked(&self, ask: ReapCall) -> Result<ReapAnswer, Failure> {
         let node = &self.node;
         let cluster = node.cluster()?;
-        // While copies move there are more that may hold what was deleted.
+        // During a layout transition, additional nodes may still hold the deleted values.
         let is_settled = cluster.history.is_settled();
         if ask.layout_id[..] != cluster.layout.id().to_bytes() || !is_settled {
             return Err(errors::layout_stale());
@@ -171,7 +177,7 @@ impl Gc {
         }
         let parse = |it: Tombstone| {
             let digest = it.digest[..].try_into().map(u128::from_be_bytes);
-            let digest = digest.map_err(|_| errors::argument("no digest", "it has 16 bytes"))?;
+            let digest = digest.map_err(|_| errors::argument("invalid tombstone digest", "it must be 16 bytes long"))?;
             Ok((key_from_peer(it.keyspace, it.key)?, Digest(digest)))
         };
         let tombstones: Vec<(Key, Digest)> =
@@ -189,7 +195,8 @@ impl Gc {
         let mut targets: BTreeSet<Uid> = members.map(|member| member.uid).collect();
         let now_ms = clock::now_ms();
         let says = self.tree.read(move |store| {
-            // Also those of whom nothing is counted: damage to the log may have lost the count.
+            // Check every member, even those without a hint count, because log corruption may have
+            // lost the count.
             targets.extend(store.hint_totals().into_keys());
             let say = |(key, digest): &(Key, Digest)| {
                 for target in &targets {
@@ -213,7 +220,7 @@ impl Gc {
     }
 }
 
-/// One walk over the tombstones of this node.
+/// One pass over this node's tombstones.
 struct Walk<'a> {
     gc: &'a Gc,
     node: &'a Arc<Node>,
@@ -221,7 +228,7 @@ struct Walk<'a> {
     members: BTreeSet<Uid>,
     after: Duration,
     ripening: &'a mut Ripening,
-    /// How many have to stay, and why.
+    /// The number of tombstones that must be kept, by blocking node and reason.
     stays: BTreeMap<(Uid, &'static str), u64>,
     reaped: u64,
     subject: Subject,
@@ -234,7 +241,7 @@ enum Subject {
     Actors,
 }
 
-/// A tombstone, and who has to hold it.
+/// A tombstone and the primary replicas that must hold it.
 struct Candidate {
     key: Key,
     digest: Digest,
@@ -244,7 +251,7 @@ struct Candidate {
 impl Walk<'_> {
     async fn run(&mut self, asked: bool) -> Result<(), String> {
         if asked {
-            // What was just deleted is not in the list yet.
+            // Checkpoint first, because recent deletes are not in the tombstone index yet.
             self.gc.tree.freshen().await.map_err(|failure| failure.what)?;
         }
         self.ripening.begin_walk();
@@ -282,7 +289,8 @@ impl Walk<'_> {
         self.all_there()
     }
 
-    /// Has those of these removed that this node sees to, if their time has come.
+    /// Collects the tombstones among `keys` that this node drives and whose grace period has
+    /// elapsed.
     async fn see_to(&mut self, keys: Vec<Key>) -> Result<(), String> {
         let candidates = self.candidates(keys).await.map_err(|failure| failure.what)?;
         if candidates.is_empty() {
@@ -294,24 +302,25 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// Without all members nothing can be reaped, and nobody need be asked.
+    /// Checks that the layout is settled and all members are reachable. Nothing can be collected
+    /// otherwise.
     fn all_there(&self) -> Result<(), String> {
         if self.node.intake.is_stopping() {
             return Err("this node is stopping".into());
         }
         if !self.cluster.history.is_settled() {
-            return Err("waits until copies have moved: see kvctl ops list".into());
+            return Err("waiting for rebalancing to finish; see kvctl ops list".into());
         }
         match self.cluster.peers.values().find(|peer| !peer.is_usable()) {
             None => Ok(()),
             Some(absent) => {
                 let name = self.cluster.name_of(absent.uid);
-                Err(format!("waits for {name}: {}", absent.why_not()))
+                Err(format!("waiting for {name}: {}", absent.why_not()))
             }
         }
     }
 
-    /// The replicas of a key, if this node is the one that collects its garbage.
+    /// Returns the replicas of a key if this node drives its collection.
     fn replicas_if_driver(&self, key: &Key) -> Option<BTreeSet<Uid>> {
         let layout = &self.cluster.layout;
         let keyspace = layout.keyspace_by_id(key.keyspace())?;
@@ -319,7 +328,8 @@ impl Walk<'_> {
         (reap::driver(&homes, key.token()) == Some(self.node.uid)).then_some(homes)
     }
 
-    /// Those of these keys that this node sees to. Others' are not read: two of three are.
+    /// Reads the tombstones of the keys that this node drives. The other keys, typically two
+    /// thirds, are not read.
     async fn candidates(&self, keys: Vec<Key>) -> Result<Vec<Candidate>, Failure> {
         let ours = keys.into_iter().filter_map(|key| {
             let homes = self.replicas_if_driver(&key).filter(|_| self.ripening.wants(&key))?;
@@ -344,7 +354,8 @@ impl Walk<'_> {
             .await
     }
 
-    /// Asks every member about these; returns those of which all have said so for long enough.
+    /// Queries every member about the candidates. Returns those that all members have confirmed for
+    /// the whole grace period.
     async fn ripe(&mut self, candidates: Vec<Candidate>) -> Vec<Candidate> {
         let said = self.ask_all(&candidates, false).await;
         let now_ms = self.node.started.elapsed().as_millis() as u64;
@@ -360,9 +371,9 @@ impl Walk<'_> {
                 Err(stays) => {
                     self.ripening.forget(&it.key);
                     let why = match stays {
-                        Stays::Unheard(uid) => (uid, "did not answer"),
-                        Stays::Lacks(uid) => (uid, "does not hold the same"),
-                        Stays::KeepsHint(uid) => (uid, "keeps hints for it"),
+                        Stays::Unheard(uid) => (uid, "did not respond"),
+                        Stays::Lacks(uid) => (uid, "does not hold the same tombstone"),
+                        Stays::KeepsHint(uid) => (uid, "has pending hints for these keys"),
                     };
                     *self.stays.entry(why).or_default() += 1;
                 }
@@ -371,7 +382,7 @@ impl Walk<'_> {
         ripe
     }
 
-    /// Has every home remove these.
+    /// Tells every primary replica to remove these tombstones.
     async fn reap(&mut self, ripe: Vec<Candidate>) -> Result<(), String> {
         if ripe.is_empty() {
             return Ok(());
@@ -386,13 +397,13 @@ impl Walk<'_> {
         }
         match self.members.iter().find(|uid| !gone.contains_key(uid)) {
             None => Ok(()),
-            // What it still holds comes back to the others by comparing, and goes the next time.
-            Some(absent) => Err(format!("{} did not answer", self.cluster.name_of(*absent))),
+            // Anti-entropy restores the tombstones from that node, and a later pass collects them.
+            Some(absent) => Err(format!("{} did not respond", self.cluster.name_of(*absent))),
         }
     }
 
-    /// What each member says of each of these, after removing them if it is to; nothing of one that
-    /// does not answer.
+    /// Queries every member about the candidates, removing them first if `remove` is set. Members
+    /// that do not respond are left out of the result.
     async fn ask_all(&self, about: &[Candidate], remove: bool) -> BTreeMap<Uid, Vec<Say>> {
         let tombstone = |it: &Candidate| Tombstone {
             keyspace: it.key.keyspace().0,
@@ -430,7 +441,7 @@ impl Walk<'_> {
 
     fn in_words(&self) -> Vec<String> {
         let words = |((uid, why), keys): (&(Uid, &str), &u64)| {
-            format!("{keys} stay: {} {why}", self.cluster.name_of(*uid))
+            format!("{keys} kept: {} {why}", self.cluster.name_of(*uid))
         };
         self.stays.iter().map(words).collect()
     }

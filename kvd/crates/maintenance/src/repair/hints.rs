@@ -1,5 +1,5 @@
-//! Hinted handoff: what this node keeps for others is given to them once they answer again, at the
-//! rate they can take (SOSP'07, section 4.6).
+//! Hinted handoff: delivers stored hints to their target nodes once they are reachable again, at a
+//! rate that they can sustain (Dynamo, SOSP'07, section 4.6).
 
 use kvd_cluster::node::lane::Lane;
 use kvd_cluster::node::{Cluster, Node, survey};
@@ -20,35 +20,35 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
-/// How often it is looked whether somebody for whom something is kept answers again.
+/// Interval between checks for whether a node with pending hints is reachable again.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// Hints read from disk at once, and sent at once to a node that keeps up.
+/// Maximum number of hints that are read from disk in one page or sent concurrently.
 const WINDOW_MAX: usize = 64;
 
-/// Hints sent at once to begin with.
+/// Initial number of hints sent concurrently.
 const WINDOW_START: usize = 8;
 
-/// A round of hints that takes longer than this makes the next one half as large: clients' writes
-/// wait for the same disk. So does one during which requests wait for the node.
+/// A batch of hints that takes longer than this halves the window, because client writes compete
+/// for the same disk. The window is also halved if the target is busy with requests.
 const ROUND_SLOW: Duration = Duration::from_millis(50);
 
-/// Many large ones take their time.
+/// Timeout for delivering a hint. It allows for a full window of large values.
 const GIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What delivers a node's hints.
+/// The hinted handoff service of a node.
 pub struct Hints {
     node: Arc<Node>,
     paused: AtomicBool,
-    /// Nodes that are being given theirs.
+    /// The nodes that hints are currently being delivered to.
     under_way: Mutex<BTreeSet<Uid>>,
     wanted: Notify,
-    /// Why this node, which leaves, did not get rid of what it keeps for others.
+    /// The last error from handing off hints while this node is leaving the cluster.
     left: Mutex<Option<String>>,
 }
 
 impl Hints {
-    /// Those of a node.
+    /// Creates the hinted handoff service for a node.
     pub fn new(node: &Arc<Node>) -> Arc<Self> {
         Arc::new(Self {
             node: Arc::clone(node),
@@ -63,7 +63,7 @@ impl Hints {
         self.paused.load(Ordering::Relaxed)
     }
 
-    /// Delivers hints as long as the node runs.
+    /// Delivers hints until the node stops.
     pub async fn run(self: Arc<Self>) {
         let node = &self.node;
         loop {
@@ -76,7 +76,7 @@ impl Hints {
                 if totals.overflowed
                     && is_level_since(&cluster, target, node.store.overflowed_at(target))
                 {
-                    drop(node.store.forget_overflow(target)); // else at the next look
+                    drop(node.store.forget_overflow(target)); // retried on the next check if it fails
                 }
                 let member = cluster.peers.contains_key(&target);
                 let usable = cluster.peers.get(&target).is_some_and(|peer| peer.is_usable());
@@ -87,7 +87,7 @@ impl Hints {
                         if member {
                             this.deliver(&cluster, target).await;
                         } else {
-                            this.rehome(&cluster, target).await; // it was removed, and never returns
+                            this.rehome(&cluster, target).await; // the target was removed and will never return
                         }
                         lock(&this.under_way).remove(&target);
                     });
@@ -96,7 +96,7 @@ impl Hints {
         }
     }
 
-    /// Gives `target` what is kept for it, until nothing is left or it does not take more.
+    /// Delivers the hints for `target` until none remain, a delivery fails or handoff is paused.
     async fn deliver(&self, cluster: &Arc<Cluster>, target: Uid) {
         let node = &self.node;
         let (mut after, mut window, mut delivered) = (None::<Key>, WINDOW_START, 0_u64);
@@ -119,7 +119,7 @@ impl Hints {
                 let busy = cluster.peers.get(&target).is_some_and(|peer| peer.is_busy());
                 if busy || took > ROUND_SLOW {
                     window = (window / 2).max(1);
-                    tokio::time::sleep(took.max(ROUND_SLOW)).await; // half the time is the clients'
+                    tokio::time::sleep(took.max(ROUND_SLOW)).await; // leave at least half of the time to clients
                 } else {
                     window = (window + WINDOW_START).min(WINDOW_MAX);
                 }
@@ -128,7 +128,7 @@ impl Hints {
         told(node, cluster, target, delivered);
     }
 
-    /// Gives what is kept for a node that is gone to those who hold its keys now.
+    /// Delivers the hints for a removed node to the current replicas of their keys.
     async fn rehome(&self, cluster: &Arc<Cluster>, target: Uid) {
         let node = &self.node;
         let mut handed = 0_u64;
@@ -140,7 +140,7 @@ impl Hints {
             for (key, object) in &page {
                 let until = clock::now() + GIVE_TIMEOUT;
                 if hand_over(node, cluster, key, object, until).await.is_err() {
-                    continue; // the next look tries again
+                    continue; // retried on the next check
                 }
                 let digest = Digest::of(&record::stored_key(key), object);
                 let dropped = node.store.drop_hint(target, key.clone(), Some(digest)).await;
@@ -150,24 +150,25 @@ impl Hints {
                 break;
             }
         }
-        let _ = node.store.forget_overflow(target).await; // else at the next look
+        let _ = node.store.forget_overflow(target).await; // retried on the next check if it fails
         if handed > 0 {
             let name = cluster.name_of(target);
             let text =
-                format!("{handed} hints for {name}, which is gone, were handed to its heirs");
+                format!("delivered {handed} hints for removed node {name} to the current replicas");
             node.events.add(Level::Ok, text);
         }
     }
 
-    /// Gives away all that this node, which leaves, keeps for others: to whom it is for, if that one is
-    /// up, and else to the other replicas, and to one more who keeps it from now on.
+    /// Hands off all hints before this node leaves the cluster. Hints for a target that is up are
+    /// delivered normally. The others are written to the key's other replicas, and one other node
+    /// takes over each hint.
     pub async fn pass_on(&self, cluster: &Arc<Cluster>) {
         let node = &self.node;
         *lock(&self.left) = None;
         for target in node.store.hint_totals().into_keys() {
             let peer = cluster.peers.get(&target);
             if peer.is_some_and(|peer| peer.is_usable()) {
-                continue; // it is being delivered
+                continue; // normal delivery handles this target
             }
             let mut after = None::<Key>;
             while let Some(page) = page(node, target, after.take()).await
@@ -177,29 +178,29 @@ impl Hints {
                 for (key, object) in &page {
                     if let Err(why) = pass_on_one(node, cluster, target, (key, object)).await {
                         let name = cluster.name_of(target);
-                        *lock(&self.left) = Some(format!("what it keeps for {name}: {why}"));
-                        return; // the next look tries again
+                        *lock(&self.left) = Some(format!("failed to hand off hints for {name}: {why}"));
+                        return; // retried on the next check
                     }
                 }
             }
-            let _ = node.store.forget_overflow(target).await; // else at the next look
+            let _ = node.store.forget_overflow(target).await; // retried on the next check if it fails
         }
     }
 
-    /// Why this node does not get rid of what it keeps for others, if something keeps it from that.
+    /// Returns the reason why this node cannot hand off its hints, if there is one.
     pub fn held_back(&self) -> Option<String> {
         if !self.node.store.hint_totals().values().any(|totals| totals.keys > 0) {
             return None;
         }
         match self.is_paused() {
-            true => Some("what it keeps for others is paused: kvctl hints resume".into()),
+            true => Some("hint delivery is paused; run: kvctl hints resume".into()),
             false => lock(&self.left).clone(),
         }
     }
 
-    // === what operators see and do ===
+    // === Admin commands ===
 
-    /// Says what every node, or one, keeps for others, or changes it.
+    /// Lists, pauses, resumes or drops hints on every node, or on the node named in the request.
     pub async fn everywhere(&self, request: HintsRequest) -> Result<HintsReply, Failure> {
         let cluster = self.node.cluster()?;
         let target = match request.target.as_str() {
@@ -224,7 +225,7 @@ impl Hints {
         Ok(HintsReply { nodes: answers.into_iter().map(view).collect() })
     }
 
-    /// The same on this node alone.
+    /// Lists, pauses, resumes or drops hints on this node.
     pub fn here(&self, ask: &HintsCall) -> NodeHints {
         let node = &self.node;
         let target = Uid::from_slice(&ask.target_uid);
@@ -263,8 +264,8 @@ impl Hints {
     }
 }
 
-/// Whether `target` has compared all it shares with every other replica since `at`, by its own last
-/// word: then it has what was not kept for it.
+/// Returns whether `target` has reported completing anti-entropy with every other replica since
+/// `at`. If so, it has the writes for which no hints were stored.
 fn is_level_since(cluster: &Cluster, target: Uid, at: Instant) -> bool {
     let told = cluster.peers.get(&target).and_then(|peer| peer.stats());
     let Some((stats, told_at_ms)) = told else { return false };
@@ -276,17 +277,18 @@ fn is_level_since(cluster: &Cluster, target: Uid, at: Instant) -> bool {
 fn told(node: &Node, cluster: &Cluster, target: Uid, delivered: u64) {
     if delivered > 0 {
         let name = cluster.name_of(target);
-        node.events.add(Level::Ok, format!("{delivered} hints were handed to {name}"));
+        node.events.add(Level::Ok, format!("delivered {delivered} hints to {name}"));
     }
 }
 
-/// Whether `target` has it now. A hint that grew meanwhile is kept.
+/// Delivers one hint and returns whether it succeeded. A hint that was updated in the meantime is
+/// kept.
 async fn give(node: &Arc<Node>, cluster: &Cluster, target: Uid, hint: &(Key, Object)) -> bool {
     let (key, object) = hint;
     let (to, until) = ((Lane::Bulk, target), clock::now() + GIVE_TIMEOUT);
     match merge_on(cluster, to, key, object.encode().into(), None, until).await {
         Ok(()) => {}
-        // It is no replica of the key any more: those that are have to have it.
+        // The target no longer replicates this key, so send the write to the current replicas.
         Err(error) if is_of_layout(&error) => {
             let Ok(now) = node.cluster() else { return false };
             if hand_over(node, &now, key, object, until).await.is_err() {
@@ -300,14 +302,14 @@ async fn give(node: &Arc<Node>, cluster: &Cluster, target: Uid, hint: &(Key, Obj
     matches!(dropped, Ok(Ok(())))
 }
 
-/// A page of what is kept for `target`. What is damaged can be given to nobody: it is dropped, and
-/// what the target misses by that is found by comparing.
+/// Reads a page of hints for `target`. Corrupt hints cannot be delivered and are dropped;
+/// anti-entropy repairs the writes that the target misses as a result.
 async fn page(node: &Arc<Node>, target: Uid, mut after: Option<Key>) -> Option<Vec<(Key, Object)>> {
     loop {
         let store = node.store.clone();
-        // Off the threads that serve requests: it reads a disk.
+        // This reads from disk, so keep it off the request threads.
         let page = move || store.hints(target, after.as_ref(), WINDOW_MAX);
-        let page = blocking::spawn(page).await.ok()?.ok()?; // a store that fails stops the node
+        let page = blocking::spawn(page).await.ok()?.ok()?; // a storage failure stops the node anyway
         let last = page.last().map(|(key, _)| key.clone());
         let (damaged, whole): (Vec<_>, Vec<_>) =
             page.into_iter().partition(|(_, object)| object.is_partial());
@@ -322,9 +324,9 @@ async fn page(node: &Arc<Node>, target: Uid, mut after: Option<Key>) -> Option<V
     }
 }
 
-/// Gives up what is kept for `target`. That it is missing there is remembered until `target` has
-/// compared its copies: nobody is to take it for level, or a node that has what it lacks for one that
-/// can go.
+/// Drops all hints for `target`. The gap is recorded until `target` completes anti-entropy, so that
+/// it is not considered in sync and no node that holds its missing writes is considered safe to
+/// remove.
 async fn drop_all(node: &Arc<Node>, target: Uid) {
     let totals = node.store.hint_totals();
     let keeps_some = totals.get(&target).is_some_and(|totals| totals.keys > 0);
@@ -354,7 +356,7 @@ async fn pass_on_one(
         let members = cluster.layout.members().iter().map(|member| member.uid);
         let mut keepers = members.filter(|uid| *uid != target && *uid != node.uid);
         let up = |uid: &Uid| cluster.peers.get(uid).is_some_and(|peer| peer.is_usable());
-        let keeper = keepers.find(up).ok_or("no other node is up to keep it")?;
+        let keeper = keepers.find(up).ok_or("no other node is up to take over the hint")?;
         let encoded = object.encode().into();
         let kept = hint_on(cluster, keeper, target, key, encoded, until).await;
         kept.map_err(|error| format!("{}: {}", cluster.name_of(keeper), error.text()))?;

@@ -13,24 +13,26 @@ use kvd_storage::Store;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Between two looks.
+/// Interval between checks for expired leases.
 const EVERY: Duration = Duration::from_millis(100);
 
-/// The first replica of a key sees to it; each of the others so much later, if it is still there.
+/// Delay between the attempts of successive replicas. The first replica of a key deletes an expired
+/// value, and each later one steps in after this delay if the value still exists.
 const ONE_AFTER_THE_OTHER: Duration = Duration::from_secs(1);
 
-/// Those that this node has not seen come, since it was down or had too many, are found so often.
+/// Interval between scans for leases that this node is not tracking, because it was down or its
+/// lease table was full.
 const FIND_EVERY: Duration = Duration::from_secs(30);
 
-/// Ended side by side, at most: requests are to go on meanwhile.
+/// Maximum number of concurrent expiries, so that client requests are not starved.
 const AT_ONCE: usize = 64;
 
-/// Found at once, at most.
+/// Maximum number of leases read per scan page.
 const FOUND_MAX: usize = 1024;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Does so as long as the node runs.
+/// Expires leases until the node stops.
 pub async fn run(node: Arc<Node>, tree: Arc<Tree>) {
     tokio::join!(end_expired(&node), find_periodically(&node, &tree));
 }
@@ -72,7 +74,7 @@ async fn end_expired(node: &Arc<Node>) {
                 match proposer::end(node, &key, lease.origin, clock::now() + TIMEOUT).await {
                     Ok(()) => node.leases.forget(&key, lease.origin),
                     Err(why) => {
-                        tracing::debug!(why = why.what, "a value whose time is over stays")
+                        tracing::debug!(why = why.what, "failed to delete an expired value")
                     }
                 }
             })

@@ -1,5 +1,6 @@
-//! This node's side of a comparison: its sums, exact as of a checkpoint, and the digests in a leaf.
-//! Both read the database, so they are had on threads that may wait, and few at a time.
+//! This node's side of anti-entropy: its Merkle hashes, which are exact as of a checkpoint, and the
+//! record digests in each leaf. Both require database reads, so they run on blocking threads with
+//! limited concurrency.
 
 use bytes::Bytes;
 use kvd_cluster::node::wire::key_from_peer;
@@ -15,39 +16,42 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{Mutex, Semaphore};
 
-/// Of the time, checkpoints that comparing asks for may take one part in so many: each costs a sync
-/// of every file.
+/// Checkpoints requested by anti-entropy may take at most one tenth of the time, because each one
+/// syncs every file.
 const CHECKPOINT_SHARE: u32 = 10;
 
-/// Between two of them, at least and, however long one takes, at most.
+/// Minimum interval between requested checkpoints. `CHECKPOINT_PAUSE_MAX` caps the interval,
+/// however long a checkpoint takes.
 const CHECKPOINT_PAUSE_MIN: Duration = Duration::from_millis(250);
 const CHECKPOINT_PAUSE_MAX: Duration = Duration::from_secs(3);
 
-/// Reads of the tree at once, at most; one more waits. Requests need the disk too.
+/// Maximum number of concurrent tree reads, because client requests need the disk too. Further
+/// reads wait.
 const READS_MAX: usize = 4;
 
-/// Digests of a leaf that are in memory at once, about.
+/// Approximate maximum number of a leaf's digests held in memory at once.
 pub const DIGESTS_MAX: usize = 64 * 1024;
 
-/// Of more a peer is told runs, if it asks for them.
+/// Maximum number of digests listed individually. Above this, a peer that accepts runs receives one
+/// digest per run of records.
 const LISTED_MAX: usize = 4 * anti_entropy::RUN_RECORDS;
 
-/// A node's Merkle tree, and what reads of it share.
+/// Access to a node's Merkle tree, with shared limits on reads and checkpoints.
 pub struct Tree {
     store: Store,
-    /// When the last checkpoint that comparing asked for began, and how long it took.
+    /// The start time and duration of the last checkpoint requested by anti-entropy.
     checkpointed: Mutex<Option<(Instant, Duration)>>,
     reads: Semaphore,
 }
 
 impl Tree {
-    /// That of a store.
+    /// Creates the Merkle tree accessor for a store.
     pub fn of(store: Store) -> Arc<Self> {
         Arc::new(Self { store, checkpointed: Mutex::default(), reads: Semaphore::new(READS_MAX) })
     }
 
-    /// Returns once the sums have in them all that was acknowledged before the call. Who comes while
-    /// another's checkpoint is being made waits for the next, together with all others.
+    /// Waits until the hashes cover every write acknowledged before this call. Callers that arrive
+    /// during a checkpoint share the next one.
     pub async fn freshen(&self) -> Result<(), Failure> {
         let came = clock::now();
         let mut last = self.checkpointed.lock().await;
@@ -65,12 +69,12 @@ impl Tree {
         Ok(())
     }
 
-    /// The sums of `spans` of a keyspace's tree.
+    /// Returns the hashes of `spans` in a keyspace's tree.
     pub async fn sums(&self, keyspace: KeyspaceId, spans: Vec<Span>) -> Result<Vec<u128>, Failure> {
         self.read(move |store| store.sums(keyspace, &spans)).await
     }
 
-    /// The digests in a stretch of a leaf, up to about `limit` of them.
+    /// Returns the record digests in a key range of a leaf, up to approximately `limit`.
     pub async fn digests(
         &self,
         keyspace: KeyspaceId,
@@ -94,8 +98,8 @@ impl Tree {
         .await
     }
 
-    /// Whether the tree's sum of a leaf is not that of what is in it now: it is wrong, or there was a
-    /// write after the last checkpoint.
+    /// Returns whether a leaf's stored hash differs from the hash of its current records. Either
+    /// the stored hash is wrong, or there was a write after the last checkpoint.
     pub async fn seems_wrong(&self, keyspace: KeyspaceId, place: u32) -> Result<bool, Failure> {
         let span = Span { first: place, leaves: 1 };
         let stored = self.sums(keyspace, vec![span]).await?;
@@ -113,12 +117,12 @@ impl Tree {
         Ok(stored != merkle::sums(&[span], [(place, leaf)]))
     }
 
-    /// Rebuilds leaves from their records; returns how many were wrong.
+    /// Rebuilds leaves from their records, and returns how many were wrong.
     pub async fn rebuild(&self, keyspace: KeyspaceId, places: Vec<u32>) -> Result<u64, Failure> {
         self.read(move |store| store.set_leaves_right(keyspace, &places)).await
     }
 
-    /// Reads the store on a thread that may wait, few at a time.
+    /// Runs a read of the store on a blocking thread, with limited concurrency.
     pub async fn read<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Store) -> Result<T, StoreError> + Send + 'static,
@@ -126,13 +130,13 @@ impl Tree {
         let _place = self.reads.acquire().await;
         let store = self.store.clone();
         let done = blocking::spawn(move || work(&store)).await;
-        done.map_err(|_| errors::internal("a look at the tree was broken off"))?
+        done.map_err(|_| errors::internal("a Merkle tree read was aborted"))?
             .map_err(|error| store_failure(&error))
     }
 
-    // === asked by a peer ===
+    // === Requests from peers ===
 
-    /// Answers a peer that compares.
+    /// Handles a peer's request for Merkle hashes.
     pub async fn sums_asked(&self, ask: TreeCall) -> Result<TreeAnswer, Failure> {
         let spans = ask.spans.iter().map(|span| Span::checked(span.first, span.leaves));
         let spans: Option<Vec<Span>> = spans.collect();
@@ -140,7 +144,7 @@ impl Tree {
             spans.len() <= SPANS_MAX && spans.is_sorted_by(|span, next| span.end() <= next.first)
         };
         let spans = spans.filter(fit).ok_or_else(|| {
-            errors::argument("the spans are no spans", "too many, out of order, or beyond the ring")
+            errors::argument("invalid Merkle tree spans", "there are too many, they are out of order, or they extend beyond the ring")
         })?;
         if ask.fresh {
             self.freshen().await?;
@@ -150,11 +154,11 @@ impl Tree {
         Ok(TreeAnswer { sums: sums.collect(), ballots: self.store.ballots_through() })
     }
 
-    /// Answers a peer that has found a leaf unlike its own.
+    /// Handles a peer's request for the record digests in a divergent leaf.
     pub async fn digests_asked(&self, ask: DigestsCall) -> Result<DigestsAnswer, Failure> {
         let keyspace = KeyspaceId(ask.keyspace);
         if Span::checked(ask.place, 1).is_none() {
-            return Err(errors::argument("there is no such leaf", ask.place.to_string()));
+            return Err(errors::argument("Merkle tree leaf out of range", ask.place.to_string()));
         }
         let end = |key: Bytes| match key.is_empty() {
             true => Ok(None),

@@ -1,5 +1,5 @@
-//! Who holds each partition, and how far behind: every member is asked what it keeps for whom. And
-//! what is known to be on dead nodes and to be missing elsewhere.
+//! Reports the replicas of each partition and their lag, based on the hints that every member
+//! holds. Also determines which writes exist only on dead nodes.
 
 use super::scheduler::Repair;
 use kvd_cluster::node::peer::Peer;
@@ -22,13 +22,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// While hints of earlier are counted by arc, the writes of clients have the writer so long between
-/// two pages.
+/// Pause between pages while existing hints are counted by arc, which leaves the writer thread free
+/// for client writes.
 const COUNT_PAUSE: Duration = Duration::from_millis(20);
 
-/// Counts by arc what was kept before the start, in the background.
+/// Counts the hints that were stored before this start, by arc. Runs in the background.
 pub async fn count(node: Arc<Node>) {
-    // A store that has stopped, or closes, answers nothing any more.
+    // The loop ends when the store stops or closes.
     while let Ok(counted) = node.store.count_hints().await {
         match counted {
             Ok(false) | Err(StoreError::Stopped(_)) => return,
@@ -37,7 +37,7 @@ pub async fn count(node: Arc<Node>) {
     }
 }
 
-/// The partitions of a keyspace, as all members together tell.
+/// Reports the partitions of a keyspace, combining the data from all members.
 pub async fn everywhere(
     (node, repair): (&Arc<Node>, &Repair),
     request: GetPartitionsRequest,
@@ -87,7 +87,7 @@ pub async fn everywhere(
     })
 }
 
-/// What this node alone can tell.
+/// Returns this node's contribution to a partition report.
 pub fn here(node: &Node, repair: &Repair) -> NodePartitions {
     let (totals, arcs) = node.store.hint_arcs();
     let kept = |(target, arcs): (Uid, BTreeMap<u16, Kept>)| ArcsKept {
@@ -105,7 +105,7 @@ pub fn here(node: &Node, repair: &Repair) -> NodePartitions {
     }
 }
 
-/// What members that cannot be reached last said, if this node has heard them.
+/// Returns the last statistics that this node received from each unreachable member.
 fn last_words(node: &Node) -> Vec<LastWord> {
     let Ok(cluster) = node.cluster() else { return Vec::new() };
     let away = cluster.peers.values().filter(|peer| !peer.is_usable());
@@ -122,7 +122,8 @@ fn last_words(node: &Node) -> Vec<LastWord> {
     away.filter_map(last_word).collect()
 }
 
-/// What the others are known to lack of what is on these nodes, which are dead: who, and of whose.
+/// Returns the known gaps between the surviving nodes and the `dead` nodes, keyed by (survivor,
+/// dead node).
 pub async fn gaps(
     (node, repair): (&Arc<Node>, &Repair),
     cluster: &Cluster,
@@ -206,7 +207,7 @@ fn replica_view(member: &Member, state: NodeState, lag: ReplicaLag) -> ReplicaVi
     }
 }
 
-/// What is kept for others, on the wire.
+/// Converts hint totals to their protobuf form.
 pub fn wire_totals(node: &Node, totals: BTreeMap<Uid, HintTotals>) -> Vec<HintTotal> {
     let overflowed_ago_ms = |target: Uid, totals: HintTotals| match totals.overflowed {
         true => node.store.overflowed_at(target).elapsed().as_millis() as u64,
@@ -223,7 +224,8 @@ pub fn wire_totals(node: &Node, totals: BTreeMap<Uid, HintTotals>) -> Vec<HintTo
     totals.into_iter().map(total).collect()
 }
 
-/// What a node told at `at_ms`.
+/// Builds a lag report from the hint totals and anti-entropy results that a node reported at
+/// `at_ms`.
 pub fn told(hints: &[HintTotal], checks: &[PairCheck], at_ms: u64) -> Told {
     let kept = hints.iter().filter_map(|total| {
         let kept = Kept {

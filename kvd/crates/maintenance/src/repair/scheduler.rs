@@ -1,9 +1,10 @@
-//! Anti-entropy: this node compares its copies with those of every node it shares partitions with,
-//! and makes equal what differs. So a replica that missed writes gets them though nobody reads.
+//! Schedules anti-entropy. This node compares its data with every node that it shares partitions
+//! with and repairs the differences, so a replica receives missed writes even if the keys are never
+//! read.
 //!
-//! Rounds come one after the other, by themselves within a goal interval, soon after a peer has come up, and when
-//! an operator asks. Both nodes of a pair do rounds of their own; what both repair at the same
-//! time is joined twice, which changes nothing.
+//! Rounds run one at a time: periodically, soon after a peer comes up, and on an operator's
+//! request. Both nodes of a pair run their own rounds. If both repair a key at the same time it is
+//! merged twice, which is harmless.
 
 use super::anti_entropy::Round;
 use super::merkle_tree::Tree;
@@ -23,52 +24,53 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
-/// So often it is looked whether a round is due.
+/// Interval between checks for whether a round is due.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// After a round that left a difference or broke off, the next begins so soon.
+/// Delay before the next round after one that was aborted or left differences.
 const AGAIN_AFTER: Duration = Duration::from_secs(30);
 
-/// A node's comparing with its peers.
+/// The anti-entropy scheduler of a node.
 pub struct Repair {
     node: Arc<Node>,
     tree: Arc<Tree>,
-    /// How often it goes on by itself; `None`: never.
+    /// The target interval between automatic rounds, or `None` if they are disabled.
     every: Option<Duration>,
     pairs: Mutex<BTreeMap<Uid, Pair>>,
     wanted: Notify,
-    /// Those it shares copies with, under the layout for which that was last worked out.
+    /// The peers that this node shares partitions with, cached for one layout.
     sharing: Mutex<Option<(LayoutId, Vec<Uid>)>>,
 }
 
-/// This node and one peer.
+/// The anti-entropy state for one peer.
 #[derive(Clone, Debug, Default)]
 struct Pair {
     view: PairView,
-    /// An operator asked for a round.
+    /// Whether an operator has requested a round.
     wanted: bool,
-    /// Which coming up of the peer a round has followed.
+    /// The peer's connection time as of the last round, used to detect that it has reconnected.
     followed_up_ms: u64,
-    /// When the next is due by itself; `None`: at once.
+    /// When the next automatic round is due. `None` means immediately.
     due: Option<Instant>,
-    /// When the last round began.
+    /// The start time of the last round.
     began: Option<Instant>,
-    /// When the last began that left all equal, and under which layout.
+    /// The start time and layout of the last round that left no differences.
     matched: Option<(Instant, LayoutId)>,
-    /// Keys the last round left unlike.
+    /// The number of keys that still differed after the last round.
     left: u64,
-    /// When that ended.
+    /// The end time of the last round.
     tried: Option<Instant>,
 }
 
 impl Pair {
-    /// Whether the last match is of a round that began after `at` and knew all keyspaces.
+    /// Returns whether the last clean round started after `at` and used `layout`, so that it
+    /// covered every keyspace.
     fn has_matched(&self, at: Instant, layout: LayoutId) -> bool {
         self.matched.is_some_and(|(matched, under)| matched > at && under == layout)
     }
 
-    /// Whether a round should begin with a peer that has been up since `up_since_ms`. A node that
-    /// lost its vote compares also where that is off.
+    /// Returns whether to start a round with a peer that has been up since `up_since_ms`. A node
+    /// that lost data runs rounds even if automatic repair is disabled.
     fn is_due(
         &self,
         every: Option<Duration>,
@@ -87,7 +89,7 @@ impl Pair {
 }
 
 impl Repair {
-    /// That of a node.
+    /// Creates the anti-entropy scheduler for a node.
     pub fn new(node: &Arc<Node>, tree: &Arc<Tree>, every: Option<Duration>) -> Arc<Self> {
         Arc::new(Self {
             node: Arc::clone(node),
@@ -99,7 +101,7 @@ impl Repair {
         })
     }
 
-    /// Does rounds as long as the node runs.
+    /// Runs anti-entropy rounds until the node stops.
     pub async fn run(self: Arc<Self>) {
         let node = &self.node;
         loop {
@@ -114,7 +116,8 @@ impl Repair {
                 regain_vote(node, &cluster, at, &matched).await;
             }
             for peer in cluster.peers.values() {
-                // A round takes its time, and the layout may have changed in the one before.
+                // Reload the cluster state, because the layout may have changed during the previous
+                // round.
                 let Ok(cluster) = node.cluster() else { break };
                 let layout = cluster.layout.id();
                 let connected_ms = peer.health().connected_ms;
@@ -133,7 +136,7 @@ impl Repair {
         }
     }
 
-    /// One round with a peer, and what is remembered of it.
+    /// Runs one round with a peer and records its result.
     async fn one_round(&self, cluster: &Arc<Cluster>, peer: &Arc<Peer>, up_since_ms: u64) {
         let node = &self.node;
         let began = clock::now();
@@ -160,7 +163,8 @@ impl Repair {
         let (rebuilt, left, name) = (round.rebuilt, round.left, cluster.name_of(peer.uid));
         let again = match self.every {
             Some(every) if !error.is_empty() => every.min(AGAIN_AFTER),
-            // Not all pairs at once, and none older than the goal.
+            // Add jitter so that the rounds are spread out, while staying within the target
+            // interval.
             Some(every) => {
                 every * 3 / 4 + every.mul_f64(clock::random_u64() as f64 / u64::MAX as f64 / 5.0)
             }
@@ -173,7 +177,8 @@ impl Repair {
             pair.view.rounds += 1;
             pair.view.leaves_set_right += rebuilt;
             if error.is_empty() {
-                // As of its beginning: what came later was not waited for.
+                // Use the start time, because writes that arrived later were not necessarily
+                // compared.
                 pair.view.matched_at_ms = began_ms;
                 pair.matched = Some((began, cluster.layout.id()));
             }
@@ -183,23 +188,24 @@ impl Repair {
         });
         if repaired > 0 {
             node.events
-                .add(Level::Ok, format!("repair with {name}: {repaired} keys brought level"));
+                .add(Level::Ok, format!("anti-entropy with {name} repaired {repaired} keys"));
         }
         if rebuilt > 0 {
             tracing::warn!(
                 peer = name,
                 leaves = rebuilt,
-                "leaves of the Merkle tree were wrong: rebuilt"
+                "rebuilt incorrect Merkle tree leaves"
             );
         }
         if !error.is_empty() {
-            tracing::warn!(peer = name, why = error, "repair left something undone");
+            tracing::warn!(peer = name, why = error, "anti-entropy round did not complete");
         }
     }
 
-    // === as operators see it ===
+    // === Admin commands ===
 
-    /// Has nodes compare, or says how that is going, on every node or on one.
+    /// Starts anti-entropy or reports its status, on every node or on the node named in the
+    /// request.
     pub async fn everywhere(&self, request: RepairRequest) -> Result<RepairReply, Failure> {
         let ask = RepairCall { start: request.start };
         let understand = |answer| match answer {
@@ -215,7 +221,7 @@ impl Repair {
         Ok(RepairReply { nodes: answers.into_iter().map(view).collect() })
     }
 
-    /// The same on this node alone.
+    /// Starts anti-entropy or reports its status on this node.
     pub fn here(&self, ask: RepairCall) -> RepairView {
         let node = &self.node;
         let Ok(cluster) = node.cluster() else { return RepairView::default() };
@@ -240,14 +246,15 @@ impl Repair {
         RepairView { node: node.name(), pairs, error: String::new() }
     }
 
-    /// The peers with which a round that began after `at` left all equal, under this layout.
+    /// Returns the peers with which a round that started after `at` under `layout` left no
+    /// differences.
     fn matched_since(&self, at: Instant, layout: LayoutId) -> BTreeSet<Uid> {
         let pairs = lock(&self.pairs);
         let matched = pairs.iter().filter(|(_, pair)| pair.has_matched(at, layout));
         matched.map(|(uid, _)| *uid).collect()
     }
 
-    /// How this node last compared with each that it shares copies with.
+    /// Returns the latest anti-entropy result for each peer that shares partitions with this node.
     pub fn checks(&self) -> Vec<PairCheck> {
         let Ok(cluster) = self.node.cluster() else { return Vec::new() };
         let check = |uid: Uid| {
@@ -264,7 +271,8 @@ impl Repair {
         self.sharing(&cluster).into_iter().map(check).collect()
     }
 
-    /// Those this node shares copies with. Worked out once for a layout: every beat tells of them.
+    /// Returns the peers that share partitions with this node. The result is cached per layout,
+    /// because every heartbeat needs it.
     fn sharing(&self, cluster: &Cluster) -> Vec<Uid> {
         let mut known = lock(&self.sharing);
         let layout = &cluster.layout;
@@ -286,8 +294,8 @@ impl Repair {
     }
 }
 
-/// Gives the vote back if the node is level, having compared all it shares with each of `matched`
-/// since `withdrawn`, when it lost it.
+/// Makes this node count toward read quorums again if it is in sync. `matched` holds the peers that
+/// it has completed anti-entropy with since it was excluded at `withdrawn`.
 async fn regain_vote(
     node: &Arc<Node>,
     cluster: &Cluster,
@@ -300,7 +308,7 @@ async fn regain_vote(
     let this = Arc::clone(node);
     let remembered = blocking::spawn(move || {
         let mut directory = this.identity.directory();
-        // Not if it has lost data again meanwhile.
+        // Stay excluded if the node has lost data again in the meantime.
         if this.vote.withdrawn() != withdrawn {
             return Ok(false);
         }
@@ -312,11 +320,11 @@ async fn regain_vote(
         Ok(Ok(true)) => {
             let with = cluster.names_of(matched).join(", ");
             let text =
-                format!("what was lost here has come back from {with}: gets count this node again");
+                format!("recovered lost data from {with}; this node counts toward read quorums again");
             node.events.add(Level::Ok, text);
         }
-        Ok(Ok(false)) | Err(_) => {} // the next round tells, or the node stops
-        Ok(Err(error)) => tracing::error!(%error, "cannot remember that this node is level"),
+        Ok(Ok(false)) | Err(_) => {} // the next round checks again, or the node is stopping
+        Ok(Err(error)) => tracing::error!(%error, "failed to clear the data-loss flag after catching up"),
     }
 }
 
@@ -333,22 +341,22 @@ mod tests {
         let now = clock::now();
         let (every, layout) = (Some(Duration::from_secs(600)), LayoutId(1));
         let never = Pair::default();
-        assert!(never.is_due(every, (None, layout), 7, now), "never compared");
-        assert!(!never.is_due(None, (None, layout), 7, now), "off");
+        assert!(never.is_due(every, (None, layout), 7, now), "no round has run yet");
+        assert!(!never.is_due(None, (None, layout), 7, now), "automatic repair is disabled");
         let later = now + Duration::from_secs(60);
         let done = Pair { followed_up_ms: 7, due: Some(later), ..Pair::default() };
         assert!(!done.is_due(every, (None, layout), 7, now));
         assert!(done.is_due(every, (None, layout), 7, later));
-        assert!(done.is_due(every, (None, layout), 8, now), "it was down in between");
+        assert!(done.is_due(every, (None, layout), 8, now), "the peer has reconnected");
         let off = |pair: &Pair, withdrawn| pair.is_due(None, (Some(withdrawn), layout), 7, now);
-        assert!(off(&done, now), "it lost its vote");
+        assert!(off(&done, now), "this node lost data");
         let tried =
             Pair { began: Some(now), due: Some(later + Duration::from_secs(1)), ..done.clone() };
-        assert!(!off(&tried, now), "and a round has just been tried");
+        assert!(!off(&tried, now), "a round was just attempted");
         let matched = Pair { began: Some(now), matched: Some((later, layout)), ..done.clone() };
-        assert!(!off(&matched, now) && off(&matched, later), "matched before that");
+        assert!(!off(&matched, now) && off(&matched, later), "only a clean round after the data loss counts");
         let other = Pair { matched: Some((later, LayoutId(2))), ..matched.clone() };
-        assert!(off(&other, now), "without a keyspace that has come since");
+        assert!(off(&other, now), "the clean round used an older layout");
         let wanted = Pair { wanted: true, ..done };
         assert!(
             wanted.is_due(every, (None, layout), 7, now)

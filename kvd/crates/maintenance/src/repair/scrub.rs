@@ -1,7 +1,7 @@
-//! The scrub: walks every record this node holds, proves its checksum, and brings what is bad back
-//! from the other replicas. It runs when asked, and by itself once in a while: a copy that nobody
-//! reads would otherwise rot unseen until it is the last one. Part of the ring is proven so before
-//! another node gives up its copies of it.
+//! Scrubbing: verifies the checksum of every record on this node and repairs corrupt records from
+//! the other replicas. It runs on request and periodically, because corruption in a copy that is
+//! never read would otherwise go unnoticed until that copy is the last one. Token ranges are also
+//! scrubbed before another node drops its copy of them.
 
 use super::merkle_tree::Tree;
 use bytes::{Buf, Bytes};
@@ -21,43 +21,45 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
-/// The fact that remembers the cycle.
+/// The node metadata key under which the scrub schedule is persisted.
 const FACT_CYCLE: &str = "scrub_cycle";
 
-/// At least so often it is looked whether a scrub is due: the wall clock may have been set.
+/// Maximum interval between checks for whether a scrub is due, because the wall clock may have been
+/// changed.
 const LOOK_EVERY: Duration = Duration::from_secs(600);
 
-/// How a node scrubs.
+/// The schedule and rate limit for scrubbing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Pace {
-    /// How often one begins by itself; `None`: never.
+    /// The interval between automatic scrubs, or `None` if they are disabled.
     pub every: Option<Duration>,
-    /// Bytes proven a second, at most: requests go first.
+    /// Maximum bytes verified per second, so that client requests have priority.
     pub bytes_per_second: u64,
 }
 
-/// A node's scrub.
+/// The scrubber of a node.
 pub struct Scrub {
     node: Arc<Node>,
     tree: Arc<Tree>,
     view: Mutex<ScrubView>,
     wanted: Notify,
     pace: Pace,
-    /// Held while a page is read and paid for: all that is proven shares the bound.
+    /// Held while a page is read and throttled, so that all verification shares one rate limit.
     turn: tokio::sync::Mutex<()>,
 }
 
-/// Where in the cycle of scrubs a node is, Unix milliseconds.
+/// The persisted scrub schedule. Times are in Unix milliseconds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 struct Cycle {
-    /// When one last came to its end; 0: never.
+    /// When the last full scrub completed, or 0 if none has.
     full_at_ms: u64,
-    /// From when on the time to the next is counted: that, or when the node was made.
+    /// The start of the interval until the next scrub: the end of the last scrub, or the node's
+    /// first start.
     counted_from_ms: u64,
 }
 
 impl Cycle {
-    /// What was remembered; on the first start a cycle begins.
+    /// Loads the persisted schedule, or starts a new one on the node's first start.
     async fn recall(store: &Store, now_ms: u64) -> Result<Self, StoreError> {
         if let Some(kept) = store.fact(FACT_CYCLE)?
             && let Ok(kept) = <[u8; 16]>::try_from(kept)
@@ -72,10 +74,11 @@ impl Cycle {
 
     async fn remember(self, store: &Store) {
         let bytes = [self.full_at_ms.to_be_bytes(), self.counted_from_ms.to_be_bytes()].concat();
-        let _ = store.put_fact(FACT_CYCLE, bytes).await; // else the next comes sooner
+        let _ = store.put_fact(FACT_CYCLE, bytes).await; // if this fails, the next scrub merely runs sooner
     }
 
-    /// When the next is due. A clock that was set back does not put it off.
+    /// Returns when the next scrub is due. Setting the clock back does not postpone it by more than
+    /// one interval.
     fn due_at_ms(self, every: Option<Duration>, now_ms: u64) -> Option<u64> {
         let every = every?.as_millis() as u64;
         Some(self.counted_from_ms.min(now_ms).saturating_add(every))
@@ -83,7 +86,7 @@ impl Cycle {
 }
 
 impl Scrub {
-    /// That of a node.
+    /// Creates the scrubber for a node.
     pub fn new(node: &Arc<Node>, tree: &Arc<Tree>, pace: Pace) -> Arc<Self> {
         Arc::new(Self {
             node: Arc::clone(node),
@@ -95,7 +98,7 @@ impl Scrub {
         })
     }
 
-    /// Has a scrub start, unless one is under way.
+    /// Starts a scrub unless one is already running.
     fn start(&self) {
         let mut view = self.view();
         if !view.running {
@@ -110,7 +113,7 @@ impl Scrub {
         }
     }
 
-    /// Runs scrubs as long as the node runs.
+    /// Runs scrubs until the node stops.
     pub async fn run(self: Arc<Self>) {
         let store = &self.node.store;
         let Ok(mut cycle) = Cycle::recall(store, clock::now_ms()).await else { return };
@@ -151,7 +154,7 @@ impl Scrub {
         let (records, bad, healed) = (view.records, view.bad, view.healed);
         drop(view);
         let level = if bad > healed { Level::Degraded } else { Level::Ok };
-        let text = format!("scrub ended: {records} records, {bad} bad, {healed} healed");
+        let text = format!("scrub finished: {records} records, {bad} corrupt, {healed} repaired");
         self.node.events.add(level, text);
     }
 
@@ -174,24 +177,24 @@ impl Scrub {
         }
     }
 
-    /// Proves the records in a span of the ring and heals what is bad, until it is time to say how far
-    /// that is; returns what is left of the span. What cannot be healed is unlike every whole copy from
-    /// then on when copies are compared.
+    /// Verifies the records in a span of the ring and repairs corrupt ones, until the deadline
+    /// `until`. Returns the part of the span that remains. From then on, anti-entropy sees an
+    /// unrepairable record as different from every intact copy.
     pub async fn prove(&self, span: Span, until: Instant) -> Result<Option<Span>, Failure> {
         let (first, last) = span.tokens();
         let mut from = first.to_bytes().to_vec();
         loop {
             let (page, healed) = self.prove_page(from, last).await?;
-            // What was rebuilt in a file may not be in the one that takes its place.
+            // A leaf rebuilt during a compaction may be missing from the replacement file.
             let mut compaction = self.node.store.compaction();
             if healed < page.bad.len() as u64 && compaction.borrow().running {
                 let ended = compaction.wait_for(|compaction| !compaction.running);
-                let _ = tokio::time::timeout_at(until.into(), ended).await; // it is asked for again
+                let _ = tokio::time::timeout_at(until.into(), ended).await; // the peer requests this span again
                 return Ok(Some(span));
             }
             let Some(next) = page.next else { return Ok(None) };
             let leaf = record::parse_key(&next).map(|(token, ..)| Span::leaf_of(token).first);
-            // A leaf is gone on with to its end: else one with much in it would be begun for ever.
+            // Always finish the first leaf. Otherwise a large leaf would be restarted forever.
             if let Some(leaf) = leaf.filter(|leaf| *leaf > span.first && clock::now() >= until) {
                 return Ok(Some(Span { first: leaf, leaves: span.end() - leaf }));
             }
@@ -199,15 +202,16 @@ impl Scrub {
         }
     }
 
-    /// Proves the records from a stored key on, a page of them, and heals the bad ones: returns how many.
+    /// Verifies one page of records starting at a stored key, and repairs the corrupt ones. Returns
+    /// the page and the number of repaired records.
     async fn prove_page(&self, from: Vec<u8>, through: Token) -> Result<(Proven, u64), Failure> {
         let page = {
             let _turn = self.turn.lock().await;
             self.node.intake.yield_to_requests().await;
             let store = self.node.store.clone();
-            // Off the threads that serve requests: a page is thousands of cold records.
+            // A page is thousands of cold records, so keep it off the request threads.
             let page = blocking::spawn(move || store.prove(&from, through)).await;
-            let page = page.map_err(|_| errors::internal("the scrub was broken off"))?;
+            let page = page.map_err(|_| errors::internal("the scrub was aborted"))?;
             let page = page.map_err(|error| store_failure(&error))?;
             let seconds = page.bytes as f64 / self.pace.bytes_per_second.max(1) as f64;
             tokio::time::sleep(Duration::from_secs_f64(seconds)).await;
@@ -236,7 +240,7 @@ impl Scrub {
         Ok((page, healed as u64))
     }
 
-    /// Starts scrubs, or says how they are going, on every node or on one.
+    /// Starts a scrub or reports its progress, on every node or on the node named in the request.
     pub async fn everywhere(&self, request: ScrubRequest) -> Result<ScrubReply, Failure> {
         let ask = ScrubCall { start: request.start };
         let understand = |answer| match answer {
@@ -251,7 +255,7 @@ impl Scrub {
         Ok(ScrubReply { nodes: answers.into_iter().map(view).collect() })
     }
 
-    /// The same on this node alone.
+    /// Starts a scrub or reports its progress on this node.
     pub fn here(&self, ask: ScrubCall) -> ScrubView {
         if ask.start {
             self.start();
@@ -273,8 +277,8 @@ mod tests {
         let cycle = Cycle { full_at_ms: 5_000, counted_from_ms: 5_000 };
         let every = Some(Duration::from_secs(10));
         assert_eq!(cycle.due_at_ms(every, 6_000), Some(15_000));
-        assert_eq!(cycle.due_at_ms(every, 90_000), Some(15_000), "overdue, so at once");
-        assert_eq!(cycle.due_at_ms(every, 1_000), Some(11_000), "set back");
+        assert_eq!(cycle.due_at_ms(every, 90_000), Some(15_000), "an overdue scrub is due immediately");
+        assert_eq!(cycle.due_at_ms(every, 1_000), Some(11_000), "the clock was set back");
         assert_eq!(cycle.due_at_ms(None, 6_000), None);
     }
 }

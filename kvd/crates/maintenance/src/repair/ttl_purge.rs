@@ -33,7 +33,8 @@ const KEYS_MAX: usize = 2048;
 /// The number of keys in one call to another replica.
 pub(super) const CALL_KEYS_MAX: usize = 512;
 
-/// A replica that takes longer to report is not asked again in the same round.
+/// Timeout for a replica's report. A replica that exceeds it is not queried again in the same
+/// round.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The condition for removing the records of one keyspace.
@@ -41,13 +42,13 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 struct Rule {
     ttl_max_ms: u64,
     replicas: u8,
-    /// Records that expired later are not considered.
+    /// The cutoff time in Unix milliseconds. Records that expired later are not considered.
     through_ms: u64,
     /// Whether a touch can extend a version on some replicas only.
     needs_reports: bool,
 }
 
-/// A record that is old enough, as far as this replica knows.
+/// A record that is old enough to remove, according to this replica.
 struct Candidate {
     key: Key,
     digest: Digest,
@@ -61,14 +62,14 @@ struct Round<'a> {
     tree: &'a Tree,
     cluster: &'a Cluster,
     rules: &'a BTreeMap<KeyspaceId, Rule>,
-    /// Taken before any replica is asked.
+    /// The current time, taken before any replica is queried.
     now_ms: u64,
-    /// The members that can be asked for reports.
+    /// The members that can be queried for reports.
     responsive: BTreeSet<Uid>,
     has_kept_records: bool,
 }
 
-/// Runs until the node stops.
+/// Purges expired records until the node stops.
 pub async fn run(node: Arc<Node>, tree: Arc<Tree>) {
     let mut postponed = None;
     loop {
@@ -124,7 +125,7 @@ pub(super) async fn report(
 }
 
 impl Rule {
-    /// `None` if nothing can be removed from this keyspace now.
+    /// Returns the purge rule for a keyspace, or `None` if nothing can be removed from it now.
     fn of(
         keyspace: &Keyspace,
         node: &Node,
@@ -185,8 +186,10 @@ impl Round<'_> {
         }
     }
 
-    /// The index is as old as the last checkpoint. Removing a newer write to the key would bring back what
-    /// that write replaced, so the current record decides, and its digest guards the removal.
+    /// Selects the records in a page of the expiry index that may be removed. The index is as old
+    /// as the last checkpoint, and removing a newer write would resurrect the value that it
+    /// replaced. The decision is therefore based on the current record, and its digest guards the
+    /// removal.
     async fn candidates(&mut self, page: Vec<(u64, Key)>) -> Result<Vec<Candidate>, Failure> {
         let due = page.into_iter().filter_map(|(ends_ms, key)| {
             let rule = *self.rules.get(&key.keyspace())?;
@@ -269,7 +272,8 @@ async fn request_reports(cluster: &Cluster, from: Uid, keys: Vec<Tombstone>) -> 
     }
 }
 
-/// Whether this node's clock is within half of `margin` of a majority of the members' clocks.
+/// Returns whether this node's clock is within half of `margin` of a majority of the members'
+/// clocks.
 fn clocks_agree(cluster: &Cluster, margin: Duration) -> bool {
     let differs = cluster.peers.values().map(|peer| peer.clock_differs_by());
     let agree = 1 + differs.flatten().filter(|by| *by <= margin / 2).count();

@@ -1,4 +1,5 @@
-//! Drives actor retirement. It needs the same agreement as removing a tombstone, so it shares that walk.
+//! Drives actor retirement. It needs the same agreement as removing a tombstone, so it shares the
+//! tombstone collection pass.
 
 use super::{ASK_TIMEOUT, BATCH_MAX, Candidate, Walk};
 use kvd_cluster::replica::hand_over;
@@ -10,7 +11,8 @@ use kvd_runtime::clock;
 use kvd_storage::{Store, StoreError};
 use proto::v1::{Level, ReapSay};
 
-/// This node's response about the retirement with this digest, given that it keeps no hint for the key.
+/// Returns this node's status for the retirement with this digest. The caller has checked that it
+/// holds no hint for the key.
 pub(super) fn say(
     store: &Store,
     key: &Key,
