@@ -1,4 +1,5 @@
-//! Settings: flag, else environment, else profile, else file, else built in.
+//! Resolves settings. In order of precedence, a setting comes from a flag, the environment, the
+//! profile, the top level of the config file, or the built-in default.
 
 use crate::advice;
 use crate::args::Global;
@@ -20,27 +21,29 @@ use std::time::Duration;
 use terminal_size::{Height, Width, terminal_size_of};
 
 const KEYSPACE: &str = "default";
-/// Longest wait for an answer where nothing else is said.
+/// The default request timeout.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What a command goes by.
+/// The resolved settings for a command.
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
     pub endpoints: Vec<String>,
-    /// Whether the endpoints were typed, rather than found in the environment or a file.
+    /// Whether the endpoints were given on the command line rather than in the environment or a
+    /// file.
     pub endpoints_typed: bool,
-    /// Start of the id of the only cluster the profile is for.
+    /// A prefix of the ID of the only cluster that the profile may connect to.
     pub cluster_id: Option<String>,
     pub keyspace: String,
-    /// Whether the keyspace was typed: some commands are about all of them otherwise.
+    /// Whether the keyspace was given on the command line. Otherwise some commands apply to all
+    /// keyspaces.
     pub keyspace_typed: bool,
     pub format: Format,
-    /// The format that was typed. One from the environment or a file is a preference: a command that
-    /// does not serve it goes by its own.
+    /// The format given on the command line. A format from the environment or a file is only a
+    /// preference, which commands that do not support it ignore.
     pub typed_format: Option<Format>,
     pub timeout: Duration,
-    /// The timeout that was typed: of a command that waits, it bounds the whole wait.
+    /// The timeout given on the command line. For a command that waits, it limits the total wait.
     pub wait_timeout: Option<Duration>,
     pub connect_timeout: Duration,
     pub stdout: Stream,
@@ -48,30 +51,31 @@ pub(crate) struct Settings {
     pub ascii: bool,
     pub quiet: bool,
     pub verbose: bool,
-    /// Whether questions are answered already.
+    /// Whether confirmation prompts have already been answered by a flag.
     pub yes: bool,
-    /// The profile in use, if changes have to name it.
+    /// The name of the active profile, if it is protected.
     pub protected: Option<String>,
-    /// Whether there is nobody to ask.
+    /// Whether prompting the user is impossible or disabled.
     pub unattended: bool,
-    /// Where member addresses are kept; none without a home directory.
+    /// The directory that caches member addresses, or `None` if there is no home directory.
     pub seeds: Option<PathBuf>,
-    /// What secures the connection; nothing, unless configured.
+    /// The TLS configuration, or `None` for plaintext connections.
     pub tls: Option<ClientTls>,
-    /// The files that is from.
+    /// The files that the TLS configuration was loaded from.
     pub tls_files: ClientFiles,
     pub parting: Parting,
 }
 
-/// How what is printed on an output is shown there.
+/// The display properties of an output stream.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Stream {
-    /// How wide the terminal is; `None`: it is none, and all is shown in full.
+    /// The terminal width, or `None` if the stream is not a terminal and output is not narrowed.
     pub columns: Option<usize>,
     pub color: bool,
 }
 
-/// What is said when a signal ends the command: what goes on without it, and how to see it again.
+/// The message printed when a signal ends the command, which explains what continues and how to
+/// return to it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Parting {
     words: Arc<Mutex<Option<String>>>,
@@ -79,24 +83,24 @@ pub(crate) struct Parting {
 }
 
 impl Parting {
-    /// Words for a signal that comes from now on.
+    /// Sets the message to print if a signal arrives.
     pub(crate) fn set(&self, words: String) {
         if let Ok(mut kept) = self.words.lock() {
             *kept = Some(words);
         }
     }
 
-    /// Whether Ctrl-C is for a program that has the terminal now, and does not end this one.
+    /// Sets whether Ctrl-C is ignored because a child process is using the terminal.
     pub(crate) fn hold(&self, held: bool) {
         self.held.store(held, Ordering::SeqCst);
     }
 
-    /// Whether that is so.
+    /// Returns whether Ctrl-C is currently ignored.
     pub(crate) fn is_held(&self) -> bool {
         self.held.load(Ordering::SeqCst)
     }
 
-    /// Says them, on a line of their own: a bar may be in the one above.
+    /// Prints the message on a new line, because a progress bar may occupy the current one.
     pub(crate) fn say(&self) {
         if let Ok(kept) = self.words.lock()
             && let Some(words) = &*kept
@@ -107,7 +111,7 @@ impl Parting {
     }
 }
 
-/// The config file. kvtop reads it too, so what is unknown here is left alone.
+/// The config file. Unknown keys are ignored because kvtop reads the same file.
 #[derive(Debug, Default, Deserialize)]
 struct File {
     output: Option<String>,
@@ -118,7 +122,7 @@ struct File {
     profiles: Profiles,
 }
 
-/// Which profiles are protected.
+/// The `protected` flag of each profile in the config file.
 #[derive(Debug, Default, Deserialize)]
 struct Guards {
     #[serde(default)]
@@ -132,7 +136,7 @@ struct Guard {
 }
 
 impl Settings {
-    /// Settles every setting. `env` looks up a variable.
+    /// Resolves all settings. `env` looks up an environment variable.
     pub(crate) fn resolve(
         flags: &Global,
         env: &dyn Fn(&str) -> Option<String>,
@@ -154,7 +158,8 @@ impl Settings {
         let files = tls_files(given, &env, folder.as_deref(), &profile.tls, &defaults.tls);
         let tls = ClientTls::load(&files).map_err(|error| {
             Failure::new(Exit::Usage, "CONFIG", error.to_string()).advice(
-                "--tls-ca FILE, and --tls-cert FILE with --tls-key FILE where the cluster wants them",
+                "use --tls-ca FILE, and add --tls-cert FILE and --tls-key FILE if the cluster \
+                 requires a client certificate",
             )
         })?;
 
@@ -209,13 +214,13 @@ impl Settings {
         })
     }
 
-    /// How errors are printed.
+    /// Returns the format for printing errors.
     pub(crate) fn shape(&self) -> Shape {
         Shape { json: self.format.is_json(), verbose: self.verbose, color: self.stderr.color }
     }
 }
 
-/// The file, which profiles it protects, and where it is.
+/// Reads the config file. Returns its contents, its protected profiles and its directory.
 fn read(env: &impl Fn(&str) -> Option<String>) -> Result<(File, Guards, Option<PathBuf>), Failure> {
     let Some((path, must_exist)) = config_path(env) else {
         return Ok(Default::default());
@@ -227,21 +232,22 @@ fn read(env: &impl Fn(&str) -> Option<String>) -> Result<(File, Guards, Option<P
     Ok((file, guards, path.parent().map(Path::to_owned)))
 }
 
-/// Whether a flag has said yes. To a change of a protected profile only its name does.
+/// Returns whether a flag confirms the action. A protected profile requires `--confirm` with its
+/// name.
 fn assented(flags: &Global, profile: Option<&str>, protected: bool) -> Result<bool, Failure> {
     match &flags.confirm {
         None => Ok(flags.yes && !protected),
         Some(named) if profile == Some(named) => Ok(true),
         Some(named) => {
-            let is = profile.map_or_else(|| "there is none".to_owned(), |it| format!("it is {it}"));
-            let what = format!("--confirm {named}: that is not the profile in use");
+            let is = profile.map_or_else(|| "no profile is active".to_owned(), |it| format!("the active profile is {it}"));
+            let what = format!("--confirm {named} does not match the active profile");
             Err(Failure::usage(what).why(is).state("nothing was changed"))
         }
     }
 }
 
 fn config_error(path: &Path, why: &str) -> Failure {
-    Failure::new(Exit::Usage, "CONFIG", format!("config file {} cannot be used", path.display()))
+    Failure::new(Exit::Usage, "CONFIG", format!("cannot use config file {}", path.display()))
         .why(why.trim())
 }
 
@@ -289,7 +295,7 @@ fn duration(name: &str, text: Option<String>) -> Result<Option<Duration>, Failur
 fn choice<T: ValueEnum>(name: &str, text: Option<String>) -> Result<Option<T>, Failure> {
     text.map(|text| {
         T::from_str(&text, false)
-            .map_err(|_| Failure::usage(format!("{name} {text:?} is not a value it may have")))
+            .map_err(|_| Failure::usage(format!("invalid {name} setting {text:?}")))
     })
     .transpose()
 }

@@ -1,5 +1,5 @@
-//! Questions before something is changed. Asked only where somebody can answer; elsewhere the
-//! command that needs no question is printed instead.
+//! Confirmation prompts for changes. If prompting is not possible, the error shows a command that
+//! needs no prompt.
 
 use crate::advice;
 use crate::config::Settings;
@@ -9,17 +9,17 @@ use crate::printable::printable;
 use proto::shell::quoted;
 use std::io::{self, BufRead, Write};
 
-/// What is to be confirmed.
+/// A confirmation prompt.
 pub(crate) struct Question {
-    /// What needs the confirmation: "making cluster prod".
+    /// The action that needs confirmation, such as "creating cluster prod".
     pub what: String,
-    /// Lines that say what it is about.
+    /// Lines that describe the action, printed before the question.
     pub details: Vec<String>,
-    /// The question itself, without the choice: "Make it?".
+    /// The question without the list of choices, such as "Create this cluster?".
     pub ask: String,
 }
 
-/// Refuses if there is nobody to ask and `--yes` is not given.
+/// Fails if the user cannot be prompted and `--yes` was not given.
 pub(crate) fn or_refuse(settings: &Settings, what: &str) -> Result<(), Failure> {
     if settings.yes || !settings.unattended {
         return Ok(());
@@ -28,15 +28,15 @@ pub(crate) fn or_refuse(settings: &Settings, what: &str) -> Result<(), Failure> 
     Err(Failure::new(
         Exit::Unconfirmed,
         "CONFIRMATION_NEEDED",
-        format!("{what} needs a confirmation"),
+        format!("{what} requires confirmation"),
     )
-    .why("nobody can be asked: no terminal, CI=true or --no-input")
+    .why("cannot prompt because there is no terminal, CI=true is set, or --no-input was given")
     .state("nothing was changed")
     .advice(command.clone())
     .field("command", command.into()))
 }
 
-/// Goes on only with a yes: the flag, or the answer of somebody at the terminal.
+/// Succeeds only if the action is confirmed by a flag or at the prompt.
 pub(crate) async fn confirm(settings: &Settings, question: Question) -> Result<(), Failure> {
     or_refuse(settings, &question.what)?;
     if settings.yes {
@@ -44,11 +44,11 @@ pub(crate) async fn confirm(settings: &Settings, question: Question) -> Result<(
     }
     let shown: String = question.details.iter().map(|line| printable(line) + "\n").collect();
     let choice = match &settings.protected {
-        Some(profile) => format!("It is protected: to go on type {profile}:"),
+        Some(profile) => format!("The profile is protected. Type {profile} to continue:"),
         None => "[y/N]".to_owned(),
     };
     let _ = write!(io::stderr(), "{shown}{} {} ", printable(&question.ask), printable(&choice));
-    // On a thread of its own, so that Ctrl-C is heard while nobody answers.
+    // Read on a separate thread, so that Ctrl-C works while the prompt is waiting.
     let answer = tokio::task::spawn_blocking(|| {
         let mut line = String::new();
         io::stdin().lock().read_line(&mut line).map(|_| line)
@@ -56,20 +56,20 @@ pub(crate) async fn confirm(settings: &Settings, question: Question) -> Result<(
     match answer.await {
         Ok(Ok(line)) if is_yes(settings, line.trim()) => Ok(()),
         _ => {
-            let declined = Failure::new(Exit::Unconfirmed, "DECLINED", "declined");
+            let declined = Failure::new(Exit::Unconfirmed, "DECLINED", "confirmation declined");
             Err(declined.state("nothing was changed"))
         }
     }
 }
 
-/// The same for what is asked about only where the profile is protected.
+/// Asks for confirmation only if the active profile is protected.
 pub(crate) async fn if_protected(settings: &Settings, what: &str) -> Result<(), Failure> {
     let Some(profile) = &settings.protected else { return Ok(()) };
-    let ask = format!("{what} in {profile}?");
+    let ask = format!("Continue {what} in profile {profile}?");
     confirm(settings, Question { what: what.to_owned(), details: Vec::new(), ask }).await
 }
 
-/// The flag that answers.
+/// Returns the flag that confirms an action without a prompt.
 pub(crate) fn assent(settings: &Settings) -> String {
     match &settings.protected {
         Some(profile) => format!("--confirm {}", quoted(profile)),

@@ -1,5 +1,5 @@
-//! Calls to the cluster: connects when first needed, gives every call a deadline, goes to another node
-//! once if the connection is lost, and past every node that takes no requests.
+//! The connection to the cluster. It connects on first use, gives every call a deadline, fails over
+//! once if the connection is lost, and skips every node that rejects requests.
 
 use crate::config::Settings;
 use crate::error::Failure;
@@ -20,71 +20,71 @@ use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
 use tonic::Status;
 
-/// Longest wait for the member list that is only fetched to be kept.
+/// Timeout for fetching the member list when it is needed only to refresh the seed cache.
 const REMEMBER: Duration = Duration::from_millis(500);
 
 type Reply<T> = BoxFuture<'static, Result<T, Status>>;
 
-/// Starts one attempt of a call, given the client and the time that remains.
+/// A function that starts one attempt of a call, given the client and the remaining time.
 type Attempt<'a, T> = &'a (dyn Fn(&Client, Duration) -> Reply<T> + Sync);
 
 /// The connection to one cluster.
 pub(crate) struct Connection {
     settings: Settings,
-    /// The members, as of an earlier command or of what this one has seen.
+    /// The cached member addresses, from an earlier command or from this one.
     kept: std::sync::Mutex<Option<Seeds>>,
     /// Whether this command has already seen the member list.
     seen: AtomicBool,
     current: Mutex<Current>,
 }
 
-/// Where the connection stands.
+/// The current state of the connection.
 #[derive(Default)]
 struct Current {
     link: Option<Link>,
-    /// When no node could be reached last, and why.
+    /// The time and cause of the last failure to reach any node.
     failed: Option<(Instant, Unreached)>,
 }
 
-/// Why there is no connection.
+/// The reasons why no connection could be established.
 #[derive(Clone, Debug, Default)]
 struct Unreached {
     nodes: Unreachable,
-    /// What came of asking nodes for their cluster, the worst first.
+    /// The most serious result of checking the responding nodes' cluster IDs.
     found: Option<Found>,
 }
 
-/// Why a node that answers is not taken.
+/// The reason why a responding node was rejected.
 #[derive(Clone, Debug)]
 enum Found {
-    /// It has no cluster.
+    /// The node does not belong to a cluster.
     Blank,
-    /// It does not say which cluster it is of.
+    /// The node did not report its cluster ID.
     Silent(Status),
-    /// It is of another cluster than this one.
+    /// The node belongs to a different cluster. Contains the expected cluster ID.
     Stranger(String),
 }
 
-/// A connected client; `number` tells it from those before and after it.
+/// A connected client. `number` increases with each reconnection.
 #[derive(Clone)]
 struct Link {
     client: Client,
     number: u64,
 }
 
-/// What may be done when nobody knows whether a call arrived.
+/// The retry policy for a call whose outcome is unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// Changes nothing: say it again.
+    /// The call is idempotent and can be retried.
     Read,
-    /// Carries a request id, by which the cluster knows it again: say it again.
+    /// The call carries a request ID that the cluster deduplicates, so it can be retried.
     Write,
-    /// Must not be said twice.
+    /// The call must not be sent twice.
     Once,
 }
 
 impl Connection {
-    /// A way that is not walked yet.
+    /// Creates a connection that connects on first use.
     pub(crate) fn new(settings: &Settings) -> Self {
         let kept =
             settings.seeds.as_ref().and_then(|folder| Seeds::read(folder, &settings.endpoints));
@@ -96,7 +96,8 @@ impl Connection {
         }
     }
 
-    /// A way to the given endpoints alone: what was kept of another cluster must not lead there.
+    /// Creates a connection that uses only the given endpoints, so that cached addresses of another
+    /// cluster are never tried.
     pub(crate) fn unacquainted(settings: &Settings) -> Self {
         Self {
             settings: Settings { cluster_id: None, ..settings.clone() },
@@ -106,7 +107,7 @@ impl Connection {
         }
     }
 
-    /// What it goes by.
+    /// Returns the settings that the connection uses.
     pub(crate) fn settings(&self) -> &Settings {
         &self.settings
     }
@@ -136,7 +137,7 @@ impl Connection {
         let deadline = Instant::now() + self.settings.timeout;
         let first = self.connected(None, &|| self.candidates(&[])).await;
         let mut link = first.map_err(|unreached| unreached.failure())?;
-        // Nodes that take no requests, and why.
+        // Nodes that reject requests, with their reasons.
         let mut closed: Vec<(String, String)> = Vec::new();
         let mut foremost: Option<Status> = None;
         let (mut said_again, mut in_doubt) = (false, false);
@@ -177,7 +178,7 @@ impl Connection {
             if why_closed.is_none() {
                 break unreached.failure();
             }
-            // Another node may be behind the same address by now.
+            // A different node may be serving the same address by now.
             if !said_again && let Ok(next) = self.connected(Some(&link), &|| vec![at.clone()]).await
             {
                 (link, said_again) = (next, true);
@@ -190,12 +191,13 @@ impl Connection {
         Err(if in_doubt { failure.outcome_unknown() } else { failure })
     }
 
-    /// The cluster as the node at the other end sees it, without its events.
+    /// Fetches the connected node's view of the cluster, without events.
     pub(crate) async fn view(&self) -> Result<ClusterView, Failure> {
         self.view_of(false).boxed().await
     }
 
-    /// The same with every node asked first, if the node at the other end can do that.
+    /// Fetches the cluster view after the connected node has probed every node, if it supports
+    /// that.
     pub(crate) async fn view_now(&self) -> Result<ClusterView, Failure> {
         self.view_of(true).boxed().await
     }
@@ -209,13 +211,13 @@ impl Connection {
             })
             .boxed()
         };
-        let mut view = self.retry("reading the cluster", Kind::Read, &of_a_cluster).await?;
+        let mut view = self.retry("fetching the cluster state", Kind::Read, &of_a_cluster).await?;
         sort_names(&mut view);
         self.keep(&view);
         Ok(view)
     }
 
-    /// Keeps the member list for next time, fetching it if what is kept is old.
+    /// Caches the member list for later commands, fetching it if the cached list is stale.
     pub(crate) async fn remember(&self) {
         let fresh = |kept: &Seeds| kept.fresh(now_ms());
         let seen = self.seen.load(Ordering::Relaxed);
@@ -247,7 +249,7 @@ impl Connection {
         if let Some(folder) = &self.settings.seeds {
             seeds.write(folder, &self.settings.endpoints);
         }
-        // A command that goes on for long needs them itself, should its node be lost.
+        // A long-running command needs the addresses itself if it loses its node.
         if let Ok(mut kept) = self.kept.lock() {
             *kept = Some(seeds);
         }
@@ -257,7 +259,7 @@ impl Connection {
         self.kept.lock().map_or(None, |kept| kept.clone())
     }
 
-    /// Goes to another node for what comes next, if one can be reached.
+    /// Switches to another node for later calls, if one is reachable.
     pub(crate) async fn leave_node(&self) {
         let link = self.current.lock().await.link.clone();
         if let Some(link) = link {
@@ -267,8 +269,8 @@ impl Connection {
         }
     }
 
-    /// A connected client other than `lost`, to one of `candidates`. Calls that lose one together wait
-    /// for one successor, or hear together that there is none.
+    /// Returns a client other than `lost` that is connected to one of `candidates`. Concurrent
+    /// calls that lose the same connection share one reconnection attempt and its result.
     async fn connected(
         &self,
         lost: Option<&Link>,
@@ -307,7 +309,7 @@ impl Connection {
         self.settings.connect_timeout.min(self.settings.timeout)
     }
 
-    /// The given endpoints, then those kept, without these.
+    /// Returns the configured endpoints followed by the cached ones, excluding those in `without`.
     fn candidates(&self, without: &[&str]) -> Vec<String> {
         let kept = self.kept().map(|kept| kept.addresses).unwrap_or_default();
         let mut candidates: Vec<String> = Vec::new();
@@ -319,7 +321,7 @@ impl Connection {
         candidates
     }
 
-    /// Connects to the first of `candidates` that answers and is of the cluster that is meant.
+    /// Connects to the first candidate that responds and belongs to the expected cluster.
     async fn reach(&self, candidates: &[String]) -> Result<Client, Unreached> {
         let dial = Dial { tls: self.settings.tls.clone(), from: None };
         let found = std::sync::Mutex::new(None::<Found>);
@@ -340,9 +342,9 @@ impl Connection {
         reached.map_err(|nodes| Unreached { nodes, found: found.into_inner().ok().flatten() })
     }
 
-    /// A kept address may have passed to another cluster since, and a profile may name the only
-    /// cluster it is for: either way, ask before anything is read or written. Says why not, in words
-    /// that can follow the address.
+    /// Verifies a node's cluster ID before anything is read or written. A cached address may now
+    /// belong to another cluster, and a profile may be restricted to one cluster. The error text is
+    /// phrased to follow the address.
     async fn check_cluster(&self, client: &Client) -> Result<(), (String, Found)> {
         let given = self.settings.endpoints.iter().any(|e| e == client.endpoint());
         let kept = self.kept().filter(|_| !given);
@@ -354,10 +356,10 @@ impl Connection {
         let asked = fetch_view(client, self.connect_timeout(), false);
         let view = tokio::time::timeout(self.connect_timeout(), asked)
             .await
-            .unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer")))
+            .unwrap_or_else(|_| Err(Status::deadline_exceeded("no response")))
             .map_err(|status| {
                 (
-                    format!("does not say which cluster it is in: {}", status.message()),
+                    format!("did not report its cluster ID: {}", status.message()),
                     Found::Silent(status),
                 )
             })?;
@@ -365,7 +367,7 @@ impl Connection {
         match found.as_str() {
             "" => Err((NO_CLUSTER.to_owned(), Found::Blank)),
             found if !wanted.is_empty() && found.starts_with(wanted.as_str()) => Ok(()),
-            found => Err((format!("is of cluster {found}"), Found::Stranger(wanted))),
+            found => Err((format!("belongs to cluster {found}"), Found::Stranger(wanted))),
         }
     }
 }
@@ -381,26 +383,26 @@ impl Found {
 }
 
 impl Unreached {
-    /// What is said of it: why each node is not connected to, and what to do.
+    /// Builds the error, with the reason for each node and a suggested action.
     fn failure(&self) -> Failure {
         let why = each(&self.nodes.tried);
         let elsewhere = "kvctl --endpoint HOST:PORT status";
         match &self.found {
             Some(Found::Stranger(wanted)) => {
-                let what = format!("no node of cluster {wanted} reachable");
+                let what = format!("no node of cluster {wanted} is reachable");
                 Failure::new(Exit::Refused, "CLUSTER_MISMATCH", what)
                     .state("nothing was read or written")
                     .advice(elsewhere)
             }
             Some(Found::Silent(status)) => {
-                Failure::of_status(status, "asking for the cluster's id")
+                Failure::of_status(status, "fetching the cluster ID")
             }
             Some(Found::Blank) => {
-                Failure::new(Exit::Refused, "BLANK", "no node reachable has a cluster yet")
+                Failure::new(Exit::Refused, "BLANK", "none of the reachable nodes belongs to a cluster yet")
                     .advice(shell::INIT)
             }
             None if self.nodes.is_tls => {
-                Failure::new(Exit::NotPermitted, "TLS", "no secured connection to any node")
+                Failure::new(Exit::NotPermitted, "TLS", "could not establish a TLS connection to any node")
                     .advice(advice_for_tls(&why))
             }
             None => Failure::new(Exit::Unreachable, "UNREACHABLE", "no node reachable")
@@ -410,7 +412,7 @@ impl Unreached {
     }
 }
 
-/// Nodes and keyspaces as people look them up.
+/// Sorts nodes and keyspaces in natural order.
 pub(crate) fn sort_names(view: &mut ClusterView) {
     natural::sort_by_name(&mut view.nodes, |node| &node.name);
     natural::sort_by_name(&mut view.keyspaces, |it| {
@@ -424,13 +426,13 @@ pub(crate) fn sort_names(view: &mut ClusterView) {
     }
 }
 
-/// Endpoints, each with what is the matter there.
+/// Joins the endpoints and their failure reasons into one line.
 fn each(tried: &[(String, String)]) -> String {
     tried.iter().map(|(at, why)| format!("{at} {why}")).collect::<Vec<_>>().join("; ")
 }
 
-/// The deadline a message carries for the server: a little earlier than the caller's own, so that
-/// the server's words arrive before the caller gives up.
+/// Returns the timeout to send to the server. It is slightly shorter than the caller's, so that the
+/// server's error arrives before the caller times out.
 pub(crate) fn server_ms(budget: Duration) -> u32 {
     let ms = u32::try_from(budget.as_millis()).unwrap_or(u32::MAX);
     (ms - (ms / 20).clamp(1.min(ms), 250)).max(1)
@@ -438,7 +440,7 @@ pub(crate) fn server_ms(budget: Duration) -> u32 {
 
 const NO_CLUSTER: &str = "has no cluster yet";
 
-/// A node that has no cluster.
+/// Returns the error for a node that does not belong to a cluster.
 fn blank(at: &str) -> Status {
     proto::error::status(&ErrorDetail {
         code: ErrorCode::Blank.into(),
@@ -451,32 +453,33 @@ fn blank(at: &str) -> Status {
 async fn attempt<T>(link: &Link, deadline: Instant, request: Attempt<'_, T>) -> Result<T, Status> {
     let budget = deadline.saturating_duration_since(Instant::now());
     let reply = tokio::time::timeout(budget, request(&link.client, budget)).await;
-    reply.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")))
+    reply.unwrap_or_else(|_| Err(Status::deadline_exceeded("request timed out")))
 }
 
 fn fetch_view(client: &Client, budget: Duration, ask: bool) -> Reply<ClusterView> {
     client.call(GetClusterRequest { events_since: u64::MAX, ask }, Some(budget)).boxed()
 }
 
-/// The failure for a reply that cannot be decoded. The node may have applied a write.
+/// Returns the error for a reply that cannot be decoded. The node may have applied a write.
 fn undecodable(status: &Status, doing: &str, kind: Kind) -> Failure {
     let failure = Failure::of_status(status, doing);
     if kind == Kind::Read { failure } else { failure.outcome_unknown() }
 }
 
-/// Why a node takes no requests, whoever asks and whatever for, if that is what it says.
+/// Returns the reason if the status means that the node rejects all requests.
 fn why_closed(status: &Status) -> Option<&'static str> {
     match proto::error::detail(status)?.code() {
         ErrorCode::Blank => Some(NO_CLUSTER),
-        ErrorCode::Draining => Some("takes no requests now"),
-        // It knows no more of the cluster it was asked about.
+        ErrorCode::Draining => Some("is not accepting requests"),
+        // A removed node no longer has current information about the cluster.
         ErrorCode::Removed => Some("was removed from its cluster"),
         _ => None,
     }
 }
 
-/// Of several nodes that take no requests, the one that may soon take them again says what is the
-/// matter, and one without a cluster only if there is no other. Whoever is asked last is a matter of luck.
+/// Ranks the errors of nodes that reject requests, so that the reported error does not depend on
+/// which node was tried last. A draining node ranks highest because it may soon recover, and a
+/// blank node ranks lowest.
 fn weight(closed: &Status) -> u8 {
     match proto::error::detail(closed).map(|detail| detail.code()) {
         Some(ErrorCode::Draining) => 2,
@@ -485,12 +488,12 @@ fn weight(closed: &Status) -> u8 {
     }
 }
 
-/// Whether the connection was lost.
+/// Returns whether the connection was lost.
 fn is_lost(status: &Status) -> bool {
     proto::error::detail(status).is_none() && Exit::of_status(status) == Exit::Unreachable
 }
 
-/// Whether the call may have been carried out although nobody said so.
+/// Returns whether the call may have taken effect despite the error.
 fn in_doubt(status: &Status) -> bool {
     match proto::error::detail(status) {
         Some(detail) => detail.outcome() == Outcome::Unknown,
@@ -498,21 +501,23 @@ fn in_doubt(status: &Status) -> bool {
     }
 }
 
-/// What to do about it, by which side does not trust which.
+/// Suggests a fix for a TLS failure, based on which side rejected the other.
 fn advice_for_tls(why: &str) -> &'static str {
-    if why.contains("speaks no TLS") {
-        "without --tls-ca (KVCTL_TLS_CA, tls.ca of the profile); or start the nodes with --tls-cert"
-    } else if why.contains("speaks TLS") {
+    if why.contains("does not use TLS") {
+        "remove --tls-ca (or KVCTL_TLS_CA, or tls.ca in the profile), or start the nodes with \
+         --tls-cert"
+    } else if why.contains("requires TLS") {
         "kvctl --tls-ca FILE status"
-    } else if why.contains("this side's certificate") || why.contains("client certificate") {
-        "a certificate that a CA of the nodes has signed, and that is good today\n\
+    } else if why.contains("our certificate") || why.contains("client certificate") {
+        "use a client certificate that is currently valid and signed by a CA that the nodes trust\n\
          kvctl --tls-cert FILE --tls-key FILE status"
-    } else if why.contains("no CA trusted here") {
-        "the CA that signed the nodes' certificates\nkvctl --tls-ca FILE status"
+    } else if why.contains("not signed by a trusted CA") {
+        "specify the CA that signed the node certificates\nkvctl --tls-ca FILE status"
     } else if why.contains("expired") || why.contains("not valid yet") {
-        "new certificates on the nodes, which read them at SIGHUP; or set this machine's clock"
-    } else if why.contains("shows a certificate for") {
-        "new certificates with this name on the nodes, or a name that theirs are for\n\
+        "install new certificates on the nodes and send SIGHUP to reload them, or correct this \
+         machine's clock"
+    } else if why.contains("presented a certificate for") {
+        "issue node certificates for this host name, or connect using a name in the current certificates\n\
          kvctl --endpoint HOST:PORT status"
     } else {
         "kvctl --tls-ca FILE --tls-cert FILE --tls-key FILE status"

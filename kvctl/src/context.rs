@@ -1,4 +1,4 @@
-//! Causal contexts as users give them: the text, or the file that holds it.
+//! Parses causal contexts given as text or in a file.
 
 use crate::error::Failure;
 use crate::exit::Exit;
@@ -6,25 +6,25 @@ use bytes::Bytes;
 pub(crate) use proto::context::to_text;
 use std::io::ErrorKind;
 
-/// The context in a text.
+/// Parses the text form of a context.
 pub(crate) fn from_text(text: &str) -> Result<Bytes, Failure> {
     proto::context::from_text(text).ok_or_else(|| {
-        Failure::new(Exit::Conflict, "CONTEXT_INVALID", "the context is not one kvctl printed")
-            .why("a context is `kvc1.` and URL-safe base64")
+        Failure::new(Exit::Conflict, "CONTEXT_INVALID", "invalid causal context")
+            .why("a context consists of `kvc1.` followed by URL-safe base64")
             .state("nothing was sent")
             .advice("kvctl get KEY --context-out FILE\nkvctl put KEY VALUE --context @FILE")
     })
 }
 
-/// The context a `--context` flag names: the text itself, or with `@` the file that holds it.
+/// Parses a `--context` flag, which is either the context itself or `@` followed by a file name.
 pub(crate) fn from_flag(flag: &str) -> Result<Bytes, Failure> {
     let Some(path) = flag.strip_prefix('@') else {
         return from_text(flag);
     };
     match crate::text::read(path.as_ref()) {
-        // What is no text is no context.
+        // A file that is not valid text is reported as an invalid context.
         Err(error) if error.kind() == ErrorKind::InvalidData => from_text(""),
-        Err(error) => Err(Failure::usage(format!("context file {path}: {error}"))),
+        Err(error) => Err(Failure::usage(format!("failed to read context file {path}: {error}"))),
         Ok(text) => from_text(&text),
     }
 }

@@ -5,17 +5,17 @@
 
 use proto::v1::Sibling;
 
-/// Whether a stored value is a counter or may be a part of one.
+/// Returns whether a stored value is a counter or may be a part of one.
 pub(crate) fn may_be_part(sibling: &Sibling) -> bool {
     !sibling.is_from_put && integer(&sibling.value).is_some()
 }
 
-/// The integer in a value. Like the server, this ignores surrounding whitespace.
+/// Parses a value as an integer. Like the server, this ignores surrounding whitespace.
 pub(crate) fn integer(value: &[u8]) -> Option<i64> {
     str::from_utf8(value).ok()?.trim().parse().ok()
 }
 
-/// The sum of the integers among these values, if there are at least two.
+/// Returns the sum of the integers among these values, if there are at least two.
 pub(crate) fn sum_of_parts<'a>(values: impl IntoIterator<Item = &'a [u8]>) -> Option<i128> {
     let parts: Vec<i128> = values.into_iter().filter_map(integer).map(i128::from).collect();
     (parts.len() > 1).then(|| parts.iter().sum())

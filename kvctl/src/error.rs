@@ -1,4 +1,4 @@
-//! What a failure says: what happened, why, in what state things are, what to try.
+//! Error reporting. An error states what happened, why, the resulting state, and what to try.
 
 use crate::advice;
 use crate::exit::Exit;
@@ -12,11 +12,11 @@ use std::fmt;
 use std::io::{self, Write};
 use tonic::Status;
 
-/// A failed command: its exit code and its words.
+/// A command failure, with its exit code and message.
 #[derive(Debug)]
 pub(crate) struct Failure {
     pub exit: Exit,
-    /// Boxed: a `Result` with it stays small.
+    /// The message parts, boxed to keep `Result` small.
     words: Box<Words>,
 }
 
@@ -26,63 +26,63 @@ struct Words {
     what: String,
     why: String,
     state: String,
-    /// Lines: a command is to be run as it stands, any other says in words what to do.
+    /// Suggestions, one per line. Each is either a command to run or an instruction in prose.
     advice: String,
     outcome: Option<Outcome>,
     acks: u32,
     needed: u32,
     replicas: Vec<ReplicaAnswer>,
-    /// Lines for people, under `what`.
+    /// Detail lines printed under `what` in human-readable output.
     lines: Vec<String>,
-    /// Fields for scripts, beside `code`.
+    /// Additional fields included in JSON output.
     fields: Map<String, Value>,
 }
 
-/// What is printed on stderr where answers are JSON.
+/// The error document printed on stderr when the output format is JSON.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct Reported {
     error: Told,
 }
 
-/// A failure.
+/// An error code and its details.
 #[derive(Debug, JsonSchema, Serialize)]
 struct Told {
-    /// Its name, such as `QUORUM_UNMET`.
+    /// The error code, such as `QUORUM_UNMET`.
     code: &'static str,
     #[serde(flatten)]
     words: Explained,
 }
 
-/// What is said of a failure, whatever its name.
+/// The details of an error, without its code.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct Explained {
-    /// What happened.
+    /// A description of what happened.
     what: String,
     why: String,
-    /// In what state things are now.
+    /// The resulting state of the system.
     state: String,
-    /// What to do, in words; a line each.
+    /// Suggested actions in prose, one per line.
     help: String,
-    /// Commands that run as they stand; a line each.
+    /// Suggested commands that can be run as they are, one per line.
     #[serde(rename = "try")]
     tries: String,
-    /// Of a write: `applied`, `not_applied` or `unknown`.
+    /// The outcome of a write: `applied`, `not_applied` or `unknown`.
     outcome: Option<&'static str>,
     /// The exit code.
     exit: u8,
-    /// Replicas that acknowledged, of those `needed`.
+    /// Number of replicas that acknowledged the request, out of the `needed` count.
     #[serde(skip_serializing_if = "Option::is_none")]
     acks: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     needed: Option<u32>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     replicas: Vec<Replica>,
-    /// Fields that only some failures have.
+    /// Additional fields that are specific to some errors.
     #[serde(flatten)]
     fields: Map<String, Value>,
 }
 
-/// How a failure is printed.
+/// Options that control how an error is printed.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Shape {
     pub json: bool,
@@ -91,28 +91,28 @@ pub(crate) struct Shape {
 }
 
 impl Failure {
-    /// A failure with its code and what happened.
+    /// Creates a failure from an exit code, an error code and a description.
     pub(crate) fn new(exit: Exit, code: &'static str, what: impl Into<String>) -> Self {
         let words = Words { code, what: what.into(), ..Words::default() };
         Self { exit, words: Box::new(words) }
     }
 
-    /// Wrong arguments or configuration.
+    /// Creates a failure for invalid arguments or configuration.
     pub(crate) fn usage(what: impl Into<String>) -> Self {
         Self::new(Exit::Usage, "USAGE", what)
     }
 
-    /// What cannot happen did.
+    /// Creates a failure for an unexpected internal error.
     pub(crate) fn internal(what: impl Into<String>) -> Self {
-        Self::new(Exit::Internal, "INTERNAL", what).advice("please report this")
+        Self::new(Exit::Internal, "INTERNAL", what).advice("please report this as a bug")
     }
 
-    /// A local file could not be read or written.
+    /// Creates a failure for a local file that could not be read or written.
     pub(crate) fn file(path: &std::path::Path, error: &io::Error) -> Self {
         Self::new(Exit::Internal, "FILE", format!("{}: {error}", path.display()))
     }
 
-    /// A failed call. `doing` names it: "get user:42".
+    /// Converts the status of a failed call. `doing` describes the call, such as "get user:42".
     pub(crate) fn of_status(status: &Status, doing: &str) -> Self {
         let exit = Exit::of_status(status);
         if let Some(detail) = proto::error::detail(status) {
@@ -120,13 +120,13 @@ impl Failure {
         }
         match exit {
             Exit::TimedOut => {
-                Self::new(exit, "DEADLINE_EXCEEDED", format!("{doing}: no answer in time"))
-                    .advice("a longer --timeout\nkvctl status")
+                Self::new(exit, "DEADLINE_EXCEEDED", format!("{doing}: request timed out"))
+                    .advice("increase --timeout\nkvctl status")
             }
             Exit::Unreachable => {
                 Self::new(exit, "CONNECTION_LOST", format!("{doing}: the connection was lost"))
                     .why(proto::client::root_cause(status))
-                    .advice("the same command again\nkvctl status")
+                    .advice("retry the command\nkvctl status")
             }
             _ => Self::new(exit, "INTERNAL", format!("{doing} failed")).why(format!(
                 "{:?}: {}",
@@ -158,65 +158,65 @@ impl Failure {
         failure
     }
 
-    /// Says why.
+    /// Sets the cause.
     pub(crate) fn why(mut self, why: impl Into<String>) -> Self {
         self.words.why = why.into();
         self
     }
 
-    /// Says in what state things are now.
+    /// Sets the description of the resulting state.
     pub(crate) fn state(mut self, state: impl Into<String>) -> Self {
         self.words.state = state.into();
         self
     }
 
-    /// Says what to try: commands that run as they stand, each on a line of its own, and lines that
-    /// say something else in words.
+    /// Sets the suggestions, one per line. Each is either a runnable command or an instruction in
+    /// prose.
     pub(crate) fn advice(mut self, advice: impl Into<String>) -> Self {
         self.words.advice = advice.into();
         self
     }
 
-    /// Adds lines that only people see.
+    /// Adds detail lines that appear only in human-readable output.
     pub(crate) fn lines(mut self, lines: Vec<String>) -> Self {
         self.words.lines = lines;
         self
     }
 
-    /// Adds a field that only scripts see.
+    /// Adds a field that appears only in JSON output.
     pub(crate) fn field(mut self, name: &str, value: Value) -> Self {
         self.words.fields.insert(name.to_owned(), value);
         self
     }
 
-    /// Notes that a write may have been stored although nobody said so.
+    /// Marks that a write may have been stored even though it was not acknowledged.
     pub(crate) fn outcome_unknown(mut self) -> Self {
         self.words.outcome = Some(Outcome::Unknown);
         if self.words.state.is_empty() {
             self.words.state =
-                "the write may have been stored, or may surface later (outcome: unknown)"
+                "the write may have been stored, or may become visible later (outcome: unknown)"
                     .to_owned();
         }
         self
     }
 
-    /// Whether a write may have been stored although nobody said so.
+    /// Returns whether a write may have been stored even though it was not acknowledged.
     pub(crate) fn is_outcome_unknown(&self) -> bool {
         self.words.outcome == Some(Outcome::Unknown)
     }
 
-    /// What happened and why, on one line.
+    /// Returns the description and the cause on one line.
     pub(crate) fn in_short(&self) -> String {
         let Words { what, why, .. } = &*self.words;
         if why.is_empty() { what.clone() } else { format!("{what}: {why}") }
     }
 
-    /// Name of the error: `QUORUM_UNMET`.
+    /// Returns the error code, such as `QUORUM_UNMET`.
     pub(crate) fn code(&self) -> &'static str {
         self.words.code
     }
 
-    /// What scripts are told, beside the code.
+    /// Returns the details for JSON output.
     pub(crate) fn explained(&self) -> Explained {
         let words = &self.words;
         let (help, tries) = self.advised();
@@ -236,13 +236,13 @@ impl Failure {
         }
     }
 
-    /// The error as scripts read it.
+    /// Serializes the error as one line of JSON.
     fn for_scripts(&self) -> String {
         let error = Told { code: self.words.code, words: self.explained() };
         serde_json::to_string(&Reported { error }).unwrap_or_default()
     }
 
-    /// Prints the failure on stderr and gives the exit code. A reader that went away hears nothing.
+    /// Prints the failure on stderr and returns its exit code. Prints nothing for a broken pipe.
     pub(crate) fn report(&self, shape: Shape) -> Exit {
         if self.exit != Exit::BrokenPipe {
             let text = if shape.json { self.for_scripts() + "\n" } else { self.for_people(shape) };
@@ -251,7 +251,7 @@ impl Failure {
         self.exit
     }
 
-    /// What to do, in words and as commands.
+    /// Splits the suggestions into prose and commands.
     fn advised(&self) -> (Vec<String>, Vec<String>) {
         let lines = self.words.advice.lines().filter(|line| !line.is_empty()).map(advice::here);
         lines.partition(|line| !proto::shell::is_command(line))
@@ -295,7 +295,7 @@ impl fmt::Display for Failure {
     }
 }
 
-/// Reports what clap said about the arguments.
+/// Reports an argument error from clap.
 pub(crate) fn usage(error: &clap::Error, json: bool) -> Exit {
     if !json {
         let _ = error.print();

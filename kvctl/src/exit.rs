@@ -1,10 +1,11 @@
-//! Exit codes, and the only place that decides which failure ends with which.
+//! Exit codes. This is the only module that maps errors to exit codes.
 
 use proto::v1::ErrorCode;
 use std::process::ExitCode;
 use tonic::{Code, Status};
 
-/// How kvctl ends. Small numbers, since clap owns 2 and scripts test small integers.
+/// The exit code of kvctl. The codes are small integers that scripts can test, and 2 matches clap's
+/// usage errors.
 #[repr(u8)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Exit {
@@ -26,34 +27,35 @@ pub(crate) enum Exit {
     Terminated = 143,
 }
 
-/// Every exit code and what it means, as `kvctl help exit-codes` prints it.
+/// Every exit code and its meaning, as printed by `kvctl help exit-codes`.
 pub(crate) const MEANINGS: [(Exit, &str); 16] = [
-    (Exit::Ok, "done"),
-    (Exit::Internal, "unexpected failure; please report it"),
-    (Exit::Usage, "usage or configuration"),
-    (Exit::NotFound, "no such key, node, keyspace, plan or operation"),
+    (Exit::Ok, "success"),
+    (Exit::Internal, "unexpected error; please report it"),
+    (Exit::Usage, "invalid usage or configuration"),
+    (Exit::NotFound, "key, node, keyspace, plan or operation not found"),
     (
         Exit::Conflict,
-        "conflict: several concurrent values, a context that does not fit, a name that is taken, a stale plan",
+        "conflict: siblings, an invalid or mismatched context, a name already in use, or a stale \
+         plan",
     ),
-    (Exit::QuorumUnmet, "quorum not met; see the outcome"),
+    (Exit::QuorumUnmet, "quorum not met; check the reported write outcome"),
     (Exit::Unreachable, "no node reachable, or connection lost"),
-    (Exit::TimedOut, "timed out or stalled; an operation in the cluster goes on"),
+    (Exit::TimedOut, "timed out or stalled; a cluster operation keeps running"),
     (
         Exit::Refused,
-        "refused by a safety check; the message names the --force that lifts it, if one does",
+        "rejected by a safety check; the message names the --force value that overrides it, if any",
     ),
-    (Exit::Unconfirmed, "confirmation needed (no terminal and no --yes) or declined"),
-    (Exit::NotPermitted, "not permitted"),
-    (Exit::No, "the answer is no: a check failed, a plan differs"),
-    (Exit::Partial, "partly done; what failed is listed"),
-    (Exit::Interrupted, "interrupted"),
-    (Exit::BrokenPipe, "the reader of the output went away"),
-    (Exit::Terminated, "terminated"),
+    (Exit::Unconfirmed, "confirmation required (no terminal and no --yes) or declined"),
+    (Exit::NotPermitted, "permission denied"),
+    (Exit::No, "negative result, such as a failed check or a topology difference"),
+    (Exit::Partial, "partial success; the failures are listed"),
+    (Exit::Interrupted, "interrupted (SIGINT)"),
+    (Exit::BrokenPipe, "broken pipe: the output was closed by its reader"),
+    (Exit::Terminated, "terminated (SIGTERM)"),
 ];
 
 impl Exit {
-    /// The exit code of a typed error.
+    /// Returns the exit code for a server error code.
     pub(crate) fn of_code(code: ErrorCode) -> Self {
         match code {
             ErrorCode::Unspecified | ErrorCode::Internal => Self::Internal,
@@ -92,24 +94,24 @@ impl Exit {
         }
     }
 
-    /// The exit code of a failed call.
+    /// Returns the exit code for a failed call.
     pub(crate) fn of_status(status: &Status) -> Self {
         if let Some(detail) = proto::error::detail(status) {
             return Self::of_code(detail.code());
         }
         match status.code() {
-            // tonic reports a deadline that passed on this side as Cancelled.
+            // tonic reports a client-side timeout as `Cancelled`.
             Code::DeadlineExceeded | Code::Cancelled => Self::TimedOut,
             Code::Unavailable => Self::Unreachable,
             Code::PermissionDenied | Code::Unauthenticated => Self::NotPermitted,
-            // A status of the transport, not of the server: the connection broke.
+            // The status came from the transport rather than the server, so the connection broke.
             _ if std::error::Error::source(status).is_some() => Self::Unreachable,
             _ => Self::Internal,
         }
     }
 
-    /// The exit code of a command that did several things: the failures' own if all failed in the
-    /// same way, "partly done" otherwise.
+    /// Returns the exit code for a command with several outcomes: the failures' own code if
+    /// everything failed in the same way, and `Partial` for other failures.
     pub(crate) fn of_many(done: u64, failed: &[Self]) -> Self {
         match failed {
             [] => Self::Ok,
@@ -175,7 +177,7 @@ mod tests {
             let status = proto::error::status(&detail);
             assert_eq!(Exit::of_status(&status) as u8, exit, "{code:?}");
         }
-        // One more code in the contract must get a line above.
+        // A new error code in the API needs an entry above.
         assert!(ErrorCode::try_from(34).is_err());
     }
 

@@ -17,10 +17,10 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::ServerName;
 
-/// What goes wrong, in words that can follow the address.
+/// An error description, phrased so that it can follow the address.
 type Why = String;
 
-/// How to connect over HTTP/1.1.
+/// Settings for opening HTTP/1.1 connections.
 #[derive(Clone)]
 pub(crate) struct Dial {
     tls: Option<Arc<ClientConfig>>,
@@ -33,7 +33,7 @@ pub(crate) struct Connection {
     address: String,
 }
 
-/// An answer, all of it.
+/// A complete HTTP response.
 pub(crate) struct Answer {
     pub status: StatusCode,
     pub headers: HeaderMap,
@@ -46,7 +46,8 @@ impl Dial {
         Ok(Self { tls, timeout: settings.connect_timeout })
     }
 
-    /// Longest wait for a connection, and for what is no request of the run.
+    /// Returns the timeout for connecting and for requests that are not part of a benchmark
+    /// workload.
     pub(crate) fn timeout(&self) -> Duration {
         self.timeout
     }
@@ -54,7 +55,7 @@ impl Dial {
     pub(crate) async fn connect(&self, address: &str) -> Result<Connection, Why> {
         let connected = tokio::time::timeout(self.timeout, self.begin(address)).await;
         connected.unwrap_or_else(|_| {
-            Err(format!("did not answer within {} ms", self.timeout.as_millis()))
+            Err(format!("did not respond within {} ms", self.timeout.as_millis()))
         })
     }
 
@@ -101,14 +102,14 @@ where
 {
     let shaken = handshake(TokioIo::new(stream)).await;
     let (sender, connection) = shaken.map_err(|error| error.to_string())?;
-    // It ends with the sender; what goes wrong is told to whoever asks next.
+    // The task ends when the sender is dropped. The next request reports any connection error.
     tokio::spawn(connection);
     Ok(Connection { sender, address: address.to_owned() })
 }
 
-/// The same trust as gRPC has, for another protocol.
+/// Builds the TLS configuration for HTTP/1.1 from the same files that gRPC uses.
 fn secured(files: &ClientFiles) -> Result<Arc<ClientConfig>, Why> {
-    let ca = files.ca.as_deref().ok_or("there is no CA")?;
+    let ca = files.ca.as_deref().ok_or("no CA certificate is configured")?;
     let trusted = roots(ca).map_err(|error| error.to_string())?;
     let own = match (&files.cert, &files.key) {
         (Some(cert), Some(key)) => {

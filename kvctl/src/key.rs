@@ -1,4 +1,4 @@
-//! Keys are bytes: how they are given, shown, and turned into file names.
+//! Parses and displays binary keys, and converts them to file names.
 
 use crate::args::{ManyKeys, OneKey};
 use crate::error::Failure;
@@ -12,10 +12,10 @@ use std::ffi::OsString;
 use std::fmt::Write;
 use std::os::unix::ffi::OsStringExt;
 
-/// A file name this long is still legal with a suffix on every file system in use.
+/// Maximum file name length that still leaves room for a suffix on all common file systems.
 const FILE_NAME_BYTES_MAX: usize = 200;
 
-/// The one key of a command.
+/// Parses and validates a command's single key.
 pub(crate) fn one(given: OneKey) -> Result<Bytes, Failure> {
     let many = ManyKeys {
         keys: given.key.into_iter().collect(),
@@ -24,11 +24,11 @@ pub(crate) fn one(given: OneKey) -> Result<Bytes, Failure> {
     };
     match <[Bytes; 1]>::try_from(self::many(many)?) {
         Ok([key]) => Ok(key),
-        Err(keys) => Err(Failure::usage(format!("one key is needed, not {}", keys.len()))),
+        Err(keys) => Err(Failure::usage(format!("expected one key, but got {}", keys.len()))),
     }
 }
 
-/// The keys of a command, each checked.
+/// Parses and validates a command's keys.
 pub(crate) fn many(given: ManyKeys) -> Result<Vec<Bytes>, Failure> {
     let literal = given.keys.into_iter().map(|key| Ok(key.into_vec()));
     let base64 = given.key_b64.iter().map(|text| from_base64(text));
@@ -36,23 +36,23 @@ pub(crate) fn many(given: ManyKeys) -> Result<Vec<Bytes>, Failure> {
     literal.chain(base64).chain(hex).map(|key| check(key?)).collect()
 }
 
-/// The bytes of a key prefix; empty when none is given.
+/// Returns the bytes of a key prefix, which are empty if none is given.
 pub(crate) fn prefix(given: Option<OsString>) -> Bytes {
     given.map_or_else(Bytes::new, |text| text.into_vec().into())
 }
 
-/// Refuses what no node would take.
+/// Rejects a key that is empty or too long.
 pub(crate) fn check(key: Vec<u8>) -> Result<Bytes, Failure> {
     match key.len() {
-        0 => Err(Failure::usage("a key must have at least one byte")),
+        0 => Err(Failure::usage("a key must not be empty")),
         1..=KEY_BYTES_MAX => Ok(key.into()),
         length => Err(Failure::usage(format!(
-            "a key has at most {KEY_BYTES_MAX} bytes, this one {length}"
+            "the key is {length} bytes long, but the maximum is {KEY_BYTES_MAX}"
         ))),
     }
 }
 
-/// A key for people: what is not printable text becomes `\xNN`, a backslash `\\`.
+/// Formats a key for display. Non-printable bytes become `\xNN`, and a backslash becomes `\\`.
 pub(crate) fn show(key: &[u8]) -> String {
     let mut shown = String::with_capacity(key.len());
     for chunk in key.utf8_chunks() {
@@ -70,7 +70,7 @@ pub(crate) fn show(key: &[u8]) -> String {
     shown
 }
 
-/// A key as an argument that a shell hands on unchanged.
+/// Formats a key as a command-line argument that passes through a shell unchanged.
 pub(crate) fn typed(key: &[u8]) -> String {
     match std::str::from_utf8(key) {
         Ok(text) if !text.starts_with('-') && !text.chars().any(char::is_control) => quoted(text),
@@ -78,8 +78,8 @@ pub(crate) fn typed(key: &[u8]) -> String {
     }
 }
 
-/// A file name for a key: percent-escaped, or the key's hash where that would be too long. A `~`
-/// is escaped too, so that `~0` after it can only be a sibling's number.
+/// Returns a file name for a key: the percent-encoded key, or its hash if that would be too long.
+/// `~` is also encoded, so a `~0` suffix always denotes a sibling index.
 pub(crate) fn file_name(key: &[u8]) -> String {
     let mut name = String::with_capacity(key.len());
     for (position, byte) in key.iter().enumerate() {

@@ -7,7 +7,7 @@ use proto::v1::{Compression, Conflicts, Keyspace, KeyspaceView, Mode};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-/// The policy the flags describe: R and W are majorities of N unless they are given.
+/// Builds a keyspace definition from flags. R and W default to a majority of N.
 pub(crate) fn of_policy(name: &str, policy: &Policy, n_usual: u32) -> Keyspace {
     let n = policy.n.unwrap_or(n_usual);
     let majority = n / 2 + 1;
@@ -40,7 +40,7 @@ pub(crate) fn of_policy(name: &str, policy: &Policy, n_usual: u32) -> Keyspace {
     }
 }
 
-/// What comes of conflicting writes, as people and scripts read it.
+/// Returns the display name of a conflict resolution policy.
 pub(crate) fn conflicts_name(conflicts: Conflicts) -> &'static str {
     match conflicts {
         Conflicts::Unspecified | Conflicts::Siblings => "siblings",
@@ -48,7 +48,7 @@ pub(crate) fn conflicts_name(conflicts: Conflicts) -> &'static str {
     }
 }
 
-/// A mode as people and scripts read it.
+/// Returns the display name of a mode.
 pub(crate) fn mode_name(mode: Mode) -> &'static str {
     match mode {
         Mode::Sloppy => "sloppy",
@@ -58,20 +58,20 @@ pub(crate) fn mode_name(mode: Mode) -> &'static str {
     }
 }
 
-/// The mode of a name.
+/// Parses a mode name.
 pub(crate) fn mode_from_name(name: &str) -> Result<Mode, Failure> {
     match name {
         "sloppy" => Ok(Mode::Sloppy),
         "strict" => Ok(Mode::Strict),
         "linearizable" => Ok(Mode::Linearizable),
         other => {
-            let what = format!("mode {other} is neither sloppy nor strict nor linearizable");
+            let what = format!("invalid mode {other}: expected sloppy, strict or linearizable");
             Err(Failure::usage(what))
         }
     }
 }
 
-/// A compression as people and scripts read it.
+/// Returns the display name of a compression codec.
 pub(crate) fn compression_name(compression: Compression) -> &'static str {
     match compression {
         Compression::Unspecified | Compression::Off => "off",
@@ -80,7 +80,7 @@ pub(crate) fn compression_name(compression: Compression) -> &'static str {
     }
 }
 
-/// A keyspace, as scripts read it. What is not known of a new one is null.
+/// A keyspace in JSON output. The partition figures are null for a newly created keyspace.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct KeyspaceJson {
     pub name: String,
@@ -91,35 +91,35 @@ pub(crate) struct KeyspaceJson {
     value_bytes_max: String,
     compression: &'static str,
     conflicts: &'static str,
-    /// 0: for good.
+    /// The default TTL in milliseconds, where 0 means no expiry.
     ttl_ms: String,
-    /// 0: there is none.
+    /// The maximum TTL in milliseconds, where 0 means no limit.
     ttl_max_ms: String,
-    /// The mark through which a key names its group.
+    /// The delimiter that ends the key group prefix of a key.
     group_by: Option<String>,
     partitions: Option<u32>,
     gets_fail: Option<u32>,
     puts_fail: Option<u32>,
     no_margin: Option<u32>,
-    /// Partitions whose replicas are too few for R or W, and that fallbacks serve.
+    /// Number of partitions served by fallbacks because they have too few live replicas for R or W.
     by_fallbacks: Option<u32>,
 }
 
 impl KeyspaceJson {
-    /// A keyspace of the view.
+    /// Converts a keyspace from the cluster view.
     pub(crate) fn of(view: &KeyspaceView) -> Self {
         Self {
             partitions: Some(view.partitions),
             gets_fail: Some(view.gets_fail),
             puts_fail: Some(view.puts_fail),
             no_margin: Some(view.no_margin),
-            // A kvd that does not say how wide its margin is does not say this either.
+            // A kvd version that does not report the margin does not report this count either.
             by_fallbacks: view.margin.map(|_| view.by_fallbacks),
             ..Self::of_policy(&view.keyspace.clone().unwrap_or_default())
         }
     }
 
-    /// One of which no more is known than what it was made with.
+    /// Converts a keyspace for which only the settings are known.
     pub(crate) fn of_policy(keyspace: &Keyspace) -> Self {
         Self {
             name: keyspace.name.clone(),
@@ -142,7 +142,7 @@ impl KeyspaceJson {
     }
 }
 
-/// The maximum value size of a keyspace, in bytes.
+/// Returns the maximum value size of a keyspace, in bytes.
 pub(crate) fn limit(keyspace: &Keyspace) -> u32 {
     match keyspace.value_bytes_max {
         0 => VALUE_BYTES_MAX,

@@ -1,4 +1,5 @@
-//! `kvctl`: the scriptable command line of kvd. Parses, runs one command, exits with its code.
+//! `kvctl`, the scriptable command-line client for kvd. It parses the arguments, runs one command
+//! and exits with that command's code.
 
 mod advice;
 mod args;
@@ -33,7 +34,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Longest wait for a command to stop when a signal ends it: it may be in a write nobody reads.
+/// Time allowed for a command to stop after a signal. It may be blocked writing to a pipe that is
+/// not being read.
 const STOP: Duration = Duration::from_millis(200);
 
 fn main() -> ExitCode {
@@ -51,17 +53,18 @@ fn main() -> ExitCode {
     let exit = match tokio::runtime::Runtime::new() {
         Ok(runtime) => {
             let exit = run(&runtime, settings.clone(), cli.command);
-            // A read of stdin that nobody will answer must not hold the process.
+            // A pending read from stdin must not keep the process alive.
             runtime.shutdown_timeout(STOP);
             exit
         }
-        Err(error) => Err(Failure::internal(format!("no async runtime: {error}"))),
+        Err(error) => Err(Failure::internal(format!("failed to start the async runtime: {error}"))),
     };
     exit.unwrap_or_else(|failure| failure.report(settings.shape())).into()
 }
 
-/// Runs the command beside the signals, so that a write to a full pipe cannot keep Ctrl-C away.
-/// Ending the runtime drops the command's future, and with it its temporary files.
+/// Runs the command in a separate task from the signal handlers, so that a write to a full pipe
+/// cannot block Ctrl-C. Shutting down the runtime drops the command's future and removes its
+/// temporary files.
 fn run(
     runtime: &tokio::runtime::Runtime,
     settings: Settings,
@@ -72,7 +75,7 @@ fn run(
             signal(SignalKind::interrupt()),
             signal(SignalKind::terminate()),
         ) else {
-            return Err(Failure::internal("signals cannot be caught"));
+            return Err(Failure::internal("failed to install signal handlers"));
         };
         let parting = settings.parting.clone();
         let mut running = tokio::spawn(commands::run(settings, command));
@@ -84,14 +87,15 @@ fn run(
             }
         };
         running.abort();
-        // A bar is taken away with the task, and would take words below it along.
+        // Wait for the task, because clearing its progress bar would erase a message printed below
+        // the bar.
         let _ = tokio::time::timeout(STOP, running).await;
         parting.say();
         Ok(exit)
     })
 }
 
-/// Help and version are data and go to stdout; everything else clap says is a usage error.
+/// Prints help and version output to stdout, and reports any other clap result as a usage error.
 fn cli_error(error: &clap::Error) -> Exit {
     if error.use_stderr() {
         return error::usage(error, output::json_wanted());
@@ -102,7 +106,7 @@ fn cli_error(error: &clap::Error) -> Exit {
     }
 }
 
-/// How errors are printed while the settings are not known.
+/// Returns the error format to use before the settings are resolved.
 fn early_shape() -> Shape {
     Shape { json: output::json_wanted(), ..Shape::default() }
 }

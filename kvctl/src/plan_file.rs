@@ -1,5 +1,5 @@
-//! A plan as a document: what scripts read, what a file keeps, what is shown. Nothing on a server
-//! stands for it, so applying it sends its changes and the digest of what they were to do.
+//! The plan document used for JSON output, plan files and display. Servers do not store plans, so
+//! applying one sends its changes and the digest of their expected effects.
 
 use crate::change::Change;
 use crate::error::Failure;
@@ -13,18 +13,19 @@ use serde::{Deserialize, Serialize};
 use std::io::ErrorKind;
 use std::path::Path;
 
-/// Schema of the file, and of every plan that is printed.
+/// The schema name of plan files and of printed plans.
 pub(crate) const SCHEMA: &str = "kvctl.plan/v1";
 
-/// A plan. Its file holds it inside the same envelope that `-o json` prints.
+/// A plan for changing the cluster. A plan file wraps it in the same envelope that `-o json`
+/// prints.
 #[derive(Clone, Debug, Default, PartialEq, JsonSchema, Serialize, Deserialize)]
 pub(crate) struct Plan {
-    /// Always null: only an applied plan is an operation.
+    /// The operation ID, which is always null because only an applied plan has an operation.
     pub op: Option<String>,
     pub digest: String,
     pub base: Base,
     pub changes: Vec<Change>,
-    /// The changes in words; none: they change nothing.
+    /// Descriptions of the changes. Empty if the plan changes nothing.
     pub lines: Vec<String>,
     pub partition_bits_before: u32,
     pub partition_bits_after: u32,
@@ -51,21 +52,21 @@ pub(crate) struct Plan {
     pub fullest_ratio_next: f64,
     pub warnings: Vec<String>,
     pub losses: Vec<Loss>,
-    /// Checks that --force has to name.
+    /// Safety checks that must be overridden with --force.
     pub forces: Vec<String>,
     #[serde(with = "text")]
     #[schemars(with = "String")]
     pub transitions: u64,
 }
 
-/// The layout a plan was made on.
+/// The layout on which a plan is based.
 #[derive(Clone, Debug, Default, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
 pub(crate) struct Base {
     pub id: String,
     pub ring: String,
 }
 
-/// What becomes of one node.
+/// A plan's effect on one node.
 #[derive(Clone, Debug, Default, PartialEq, JsonSchema, Serialize, Deserialize)]
 pub(crate) struct Node {
     pub name: String,
@@ -83,23 +84,23 @@ pub(crate) struct Node {
     #[serde(with = "text")]
     #[schemars(with = "String")]
     pub bytes_after: u64,
-    /// Null: not known.
+    /// The fraction of the node's disk in use, or null if unknown.
     pub disk_ratio: Option<f64>,
     pub disk_ratio_after: Option<f64>,
 }
 
-/// What goes with a dead node.
+/// The data that is lost with a dead node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
 pub(crate) struct Loss {
     pub node: String,
     pub keyspace: String,
-    /// Partitions of which no live copy is left.
+    /// Number of partitions with no live replica left.
     pub partitions: u32,
-    /// Partitions of which fewer live copies are left than a write waits for.
+    /// Number of partitions with fewer live replicas left than the write quorum.
     pub thin: u32,
 }
 
-/// A plan's file: the envelope, as far as it is needed.
+/// The parts of a plan file's envelope that are needed to load it.
 #[derive(Debug, Deserialize)]
 struct File {
     schema: String,
@@ -113,7 +114,7 @@ struct Cluster {
     id: String,
 }
 
-/// A plan from a file, and the cluster it is for.
+/// A plan loaded from a file, and the cluster that it belongs to.
 #[derive(Debug)]
 pub(crate) struct Kept {
     pub plan: Plan,
@@ -122,12 +123,12 @@ pub(crate) struct Kept {
 }
 
 impl Plan {
-    /// A plan of the cluster.
+    /// Converts a plan received from the cluster.
     pub(crate) fn of_wire(plan: &v1::Plan) -> Result<Self, Failure> {
         let changes: Option<Vec<Change>> = plan.changes.iter().map(Change::of_wire).collect();
         let Some(changes) = changes else {
-            return Err(Failure::internal("the plan has a change this kvctl does not know")
-                .advice("a kvctl as new as the cluster\nkvctl version"));
+            return Err(Failure::internal("the plan contains a change that this kvctl version does not support")
+                .advice("upgrade this kvctl binary to the cluster's version\nkvctl version"));
         };
         let mut nodes: Vec<Node> = plan.nodes.iter().map(Node::of_wire).collect();
         natural::sort_by_name(&mut nodes, |node| &node.name);
@@ -184,7 +185,7 @@ impl Plan {
         }
     }
 
-    /// The plan of no changes.
+    /// Returns a plan with no changes.
     pub(crate) fn of_nothing(view: &ClusterView) -> Self {
         Self {
             base: view.layout.as_ref().map(Base::of_wire).unwrap_or_default(),
@@ -195,32 +196,32 @@ impl Plan {
         }
     }
 
-    /// Its changes as the contract has them.
+    /// Converts the plan's changes to protobuf.
     pub(crate) fn wire_changes(&self) -> Result<Vec<v1::Change>, Failure> {
         self.changes.iter().map(Change::to_wire).collect()
     }
 
-    /// Its digest as bytes.
+    /// Returns the plan's digest as bytes.
     pub(crate) fn digest_bytes(&self) -> Result<Vec<u8>, Failure> {
         from_hex(&self.digest)
     }
 
-    /// What people call it: the start of its digest.
+    /// Returns the plan's display name, which is the start of its digest.
     pub(crate) fn short_name(&self) -> &str {
         self.digest.get(..8).unwrap_or(&self.digest)
     }
 }
 
 impl Kept {
-    /// Reads a plan's file.
+    /// Reads a plan file.
     pub(crate) fn read(path: &Path) -> Result<Self, Failure> {
         let shown = path.display();
         let text = crate::text::read(path).map_err(|error| match error.kind() {
             ErrorKind::NotFound => {
-                let what = format!("there is no plan {shown}");
+                let what = format!("plan file {shown} does not exist");
                 Failure::new(Exit::NotFound, "PLAN_UNKNOWN", what)
             }
-            _ => Failure::usage(format!("plan {shown}: {error}")),
+            _ => Failure::usage(format!("failed to read plan {shown}: {error}")),
         })?;
         let no_plan = |why: String| Failure::usage(format!("{shown} is not a plan")).why(why);
         let file: File = serde_json::from_str(&text).map_err(|error| no_plan(error.to_string()))?;
@@ -232,21 +233,21 @@ impl Kept {
         Ok(Self { plan: file.data, cluster, cluster_id })
     }
 
-    /// Refuses a cluster that the plan is not for.
+    /// Fails if the plan was created for a different cluster.
     pub(crate) fn check_cluster(&self, view: &ClusterView) -> Result<(), Failure> {
         let id = hex(&view.id);
         if id == self.cluster_id {
             return Ok(());
         }
-        let what = format!("the plan is for cluster {}, and this is {}", self.cluster, view.name);
+        let what = format!("the plan is for cluster {}, but the connected cluster is {}", self.cluster, view.name);
         Err(Failure::new(Exit::Refused, "CLUSTER_MISMATCH", what)
-            .why(format!("its cluster has the id {}, this one {id}", self.cluster_id))
+            .why(format!("the plan's cluster ID is {}, and the connected cluster's ID is {id}", self.cluster_id))
             .state("nothing was changed")
-            .advice("a node of that cluster: another --endpoint or --profile"))
+            .advice("connect to the plan's cluster with --endpoint or --profile"))
     }
 }
 
-/// Writes the document, so that the file is there whole or not at all.
+/// Writes a plan document to a file atomically.
 pub(crate) fn write(path: &Path, document: &dyn erased_serde::Serialize) -> Result<(), Failure> {
     write_file(path, crate::output::pretty(document)?.as_bytes())
 }
@@ -320,7 +321,7 @@ impl Loss {
     }
 }
 
-/// Totals are text in JSON: a reader may have no integers above 2^53.
+/// Serializes totals as JSON strings, because some readers cannot represent integers above 2^53.
 mod text {
     use serde::{Deserialize, Deserializer, Serializer, de::Error};
 
@@ -341,7 +342,7 @@ pub(crate) mod tests {
     use proto::v1::change::Change as Wanted;
     use proto::v1::{LayoutRef, PlanLoss, PlanNode};
 
-    /// One node more, and one that is dead.
+    /// Returns a plan that adds one node and removes a dead one.
     pub(crate) fn sample() -> Plan {
         let node = |name: &str, copies: (u32, u32), shares: (f64, f64)| PlanNode {
             node: name.into(),

@@ -6,12 +6,12 @@ use crate::exit::Exit;
 use crate::output::note;
 use std::time::{Duration, Instant};
 
-/// Pauses between two questions. The first are short: much is done at once.
+/// The initial pause between polls. It is short because many operations finish immediately.
 const PAUSE_FIRST: Duration = Duration::from_millis(100);
 const PAUSE_LAST: Duration = Duration::from_secs(1);
 
-/// Failures in a row that are borne of a cluster that was there. Each has already tried every known
-/// node.
+/// Maximum number of consecutive failures tolerated from a cluster that was reachable. Each failure
+/// has already tried every known node.
 const FAILURES_MAX: u32 = 5;
 
 /// The deadline, backoff and failure count of a polling loop.
@@ -19,14 +19,15 @@ pub(crate) struct Poller {
     deadline: Option<Instant>,
     pause: Duration,
     failures: u32,
-    /// The cluster may not be there yet: its absence is waited out like all else.
+    /// Whether the cluster may not exist yet, in which case polling continues while it is
+    /// unavailable.
     from_the_start: bool,
-    /// Why there was no answer last; empty if there was one.
+    /// The reason for the last failed poll, or empty if the last poll succeeded.
     unanswered: String,
 }
 
 impl Poller {
-    /// Waits as long as `limit`; without one, as long as it takes.
+    /// Creates a poller that stops after `limit`, or never if `limit` is `None`.
     pub(crate) fn new(limit: Option<Duration>) -> Self {
         let deadline = limit.and_then(|limit| Instant::now().checked_add(limit));
         Self {
@@ -38,18 +39,18 @@ impl Poller {
         }
     }
 
-    /// The same for a cluster that may not be there yet: while there is time no node that cannot be
-    /// reached, or has no cluster, is a failure.
+    /// Creates a poller for a cluster that may not exist yet. Unreachable and blank nodes are
+    /// tolerated until the deadline.
     pub(crate) fn from_the_start(limit: Option<Duration>) -> Self {
         Self { from_the_start: true, ..Self::new(limit) }
     }
 
-    /// Why there was no answer last.
+    /// Returns the reason for the last failed poll.
     pub(crate) fn unanswered(&self) -> &str {
         &self.unanswered
     }
 
-    /// Pauses; false: the time is up.
+    /// Sleeps until the next poll. Returns false if the deadline has passed.
     pub(crate) async fn pause(&mut self) -> bool {
         let left = self.deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
         if left == Some(Duration::ZERO) {
@@ -60,9 +61,10 @@ impl Poller {
         true
     }
 
-    /// The answer, if there was one. A node that is lost or too slow is left for another, and only when
-    /// that has not helped for a while the failure is one. Who waits for a cluster to come is told what
-    /// is in the way: an address may be wrong.
+    /// Returns the result of a poll, or `None` after a tolerated failure. An unreachable or slow
+    /// node causes a switch to another node, and the error is returned only after repeated
+    /// failures. When waiting for a cluster to appear, prints the cause, because an address may be
+    /// wrong.
     pub(crate) async fn bear<T>(
         &mut self,
         connection: &Connection,
@@ -96,8 +98,8 @@ impl Poller {
     }
 }
 
-/// Whether it may be over with another node, or soon. A node that has not heard of an operation
-/// yet is no proof that there is none, and one that was removed meanwhile can be asked no more.
+/// Returns whether a failure may go away soon or on another node. A node may not have learned of an
+/// operation yet, and a removed node can no longer be queried.
 fn passes(failure: &Failure) -> bool {
     matches!(failure.exit, Exit::Unreachable | Exit::TimedOut)
         || matches!(failure.code(), "OP_UNKNOWN" | "REMOVED")

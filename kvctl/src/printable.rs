@@ -1,6 +1,6 @@
-//! Text from elsewhere, made safe for a terminal.
+//! Makes untrusted text safe to print on a terminal.
 
-/// Text from elsewhere, so that it cannot steer the terminal.
+/// Escapes control characters so that untrusted text cannot control the terminal.
 pub(crate) fn printable(text: &str) -> String {
     if !text.chars().any(char::is_control) {
         return text.to_owned();

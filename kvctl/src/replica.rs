@@ -1,4 +1,4 @@
-//! What one replica did for a request, for scripts and people.
+//! One replica's part in a request, for JSON and human-readable output.
 
 use proto::v1::ReplicaAnswer;
 use proto::v1::replica_answer::Verdict;
@@ -6,7 +6,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use std::fmt;
 
-/// What one replica answered.
+/// One replica's response to a request.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct Replica {
     pub node: String,
@@ -40,7 +40,7 @@ impl Replica {
         }
     }
 
-    /// How long it took, for people.
+    /// Formats the replica's latency for display.
     pub(crate) fn latency(&self) -> String {
         self.latency_us.map_or_else(|| "-".to_owned(), |us| format!("{:.1}ms", us as f64 / 1e3))
     }

@@ -1,4 +1,5 @@
-//! Member addresses of clusters reached before, so that a dead seed does not matter next time.
+//! Caches the member addresses of previously contacted clusters, so that later commands work even
+//! if the configured endpoint is down.
 
 use crate::time::now_ms;
 use crate::value::sha256;
@@ -7,10 +8,10 @@ use proto::v1::ClusterView;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 
-/// Members change seldom; a command that finds them younger than this asks for nothing.
+/// Age below which the cached members are not refreshed. Membership rarely changes.
 const FRESH_MS: u64 = 60_000;
 
-/// What is kept for one set of endpoints. The id says which cluster the addresses are of.
+/// The cached member addresses for one set of endpoints, and the ID of their cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Seeds {
     pub cluster_id: String,
@@ -19,7 +20,7 @@ pub(crate) struct Seeds {
 }
 
 impl Seeds {
-    /// The members of a cluster as it was just seen; none of a blank node.
+    /// Extracts the member addresses from a cluster view. Returns `None` for a blank node.
     pub(crate) fn of_view(view: &ClusterView) -> Option<Self> {
         let addresses: Vec<String> = view.nodes.iter().map(|node| node.address.clone()).collect();
         (!view.id.is_empty() && !addresses.is_empty()).then(|| Self {
@@ -29,13 +30,13 @@ impl Seeds {
         })
     }
 
-    /// What is kept for these endpoints. Nothing, if it cannot be read: it is only a cache.
+    /// Reads the cache entry for these endpoints. Returns `None` if it is missing or unreadable.
     pub(crate) fn read(folder: &Path, endpoints: &[String]) -> Option<Self> {
         let text = std::fs::read(path(folder, endpoints)).ok()?;
         serde_json::from_slice(&text).ok()
     }
 
-    /// Keeps it. Not being able to is no failure of the command.
+    /// Writes the cache entry, ignoring errors.
     pub(crate) fn write(&self, folder: &Path, endpoints: &[String]) {
         let Ok(text) = serde_json::to_vec(self) else {
             return;
@@ -45,13 +46,13 @@ impl Seeds {
         }
     }
 
-    /// Whether it is young enough to be left as it is.
+    /// Returns whether the entry is recent enough not to need a refresh.
     pub(crate) fn fresh(&self, now_ms: u64) -> bool {
         now_ms.abs_diff(self.at_ms) < FRESH_MS
     }
 }
 
-/// The file for a set of endpoints, in whatever order they are given.
+/// Returns the cache file for a set of endpoints, regardless of their order.
 pub(crate) fn path(folder: &Path, endpoints: &[String]) -> PathBuf {
     let mut sorted = endpoints.to_vec();
     sorted.sort_unstable();

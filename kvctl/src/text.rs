@@ -1,33 +1,33 @@
-//! Text files as people's programs save them: a byte order mark is taken off, UTF-16 becomes UTF-8.
+//! Decodes text files by removing a byte order mark and converting UTF-16 to UTF-8.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Cursor, ErrorKind, Read};
 use std::path::Path;
 
-/// Read at a time.
+/// Size of the read buffer in bytes.
 const PIECE_BYTES: usize = 256 * 1024;
 
 const MARK: &[u8] = "\u{feff}".as_bytes();
 
-/// A text, and whether its length is that of the source.
+/// A decoded text stream, and whether it has the same length as its source.
 pub(crate) struct Text {
     pub(crate) reader: Box<dyn BufRead + Send>,
     pub(crate) is_as_long: bool,
 }
 
-/// The text of a small file.
+/// Reads and decodes a small text file.
 pub(crate) fn read(path: &Path) -> io::Result<String> {
     let mut text = String::new();
     decoded(File::open(path)?)?.reader.read_to_string(&mut text)?;
     Ok(text)
 }
 
-/// A source as UTF-8, if its marks or its first letters say that it is UTF-16; what is not is
-/// handed on as it is.
+/// Converts a source to UTF-8 if its byte order mark or first characters indicate UTF-16. Other
+/// input is passed through unchanged.
 pub(crate) fn decoded(mut source: impl Read + Send + 'static) -> io::Result<Text> {
     let mut head = Vec::new();
     source.by_ref().take(4).read_to_end(&mut head)?;
-    // Without a mark: both formats that are read here begin with two ASCII letters.
+    // Without a byte order mark, rely on both supported formats starting with two ASCII characters.
     let (mark, big_endian) = match head[..] {
         [0xff, 0xfe, ..] => (2, Some(false)),
         [0xfe, 0xff, ..] => (2, Some(true)),
@@ -46,12 +46,12 @@ pub(crate) fn decoded(mut source: impl Read + Send + 'static) -> io::Result<Text
     Ok(Text { reader, is_as_long: big_endian.is_none() })
 }
 
-/// Turns UTF-16 into UTF-8 piece by piece.
+/// A reader that converts UTF-16 to UTF-8 in chunks.
 struct Utf16<R> {
     source: R,
     big_endian: bool,
     piece: Vec<u8>,
-    /// Bytes that are not a whole character yet.
+    /// Bytes that do not yet form a complete character.
     left: Vec<u8>,
     text: Cursor<String>,
 }
@@ -62,11 +62,11 @@ impl<R: Read> Utf16<R> {
         Self { source, big_endian, piece, left: Vec::new(), text: Cursor::default() }
     }
 
-    /// Takes the next piece in; false at the end.
+    /// Decodes the next chunk. Returns false at the end of the input.
     fn advance(&mut self) -> io::Result<bool> {
         let length = self.source.read(&mut self.piece)?;
         if length == 0 && !self.left.is_empty() {
-            return Err(invalid("it ends within a character"));
+            return Err(invalid("the input ends in the middle of a character"));
         }
         self.left.extend_from_slice(&self.piece[..length]);
         let unit = |pair: &[u8]| match self.big_endian {
@@ -74,13 +74,13 @@ impl<R: Read> Utf16<R> {
             false => u16::from_le_bytes([pair[0], pair[1]]),
         };
         let mut units: Vec<u16> = self.left.chunks_exact(2).map(unit).collect();
-        // The first half of a character whose second half is in the next piece.
+        // Hold back a high surrogate whose low surrogate is in the next chunk.
         if length > 0 && units.last().is_some_and(|last| (0xd800..0xdc00).contains(last)) {
             units.pop();
         }
         self.left.drain(..units.len() * 2);
         let text =
-            String::from_utf16(&units).map_err(|_| invalid("half of a character is missing"))?;
+            String::from_utf16(&units).map_err(|_| invalid("unpaired surrogate"))?;
         self.text = Cursor::new(text);
         Ok(length > 0)
     }
@@ -98,7 +98,7 @@ impl<R: Read> Read for Utf16<R> {
 }
 
 fn invalid(why: &str) -> io::Error {
-    io::Error::new(ErrorKind::InvalidData, format!("not the UTF-16 it began as: {why}"))
+    io::Error::new(ErrorKind::InvalidData, format!("invalid UTF-16: {why}"))
 }
 
 #[cfg(test)]
@@ -106,7 +106,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// Gives a few bytes at a time, as pipes do.
+    /// A reader that returns a few bytes at a time, like a pipe.
     struct Drops(Cursor<Vec<u8>>, usize);
 
     impl Read for Drops {
@@ -130,7 +130,7 @@ mod tests {
     proptest! {
         #[test]
         fn a_text_is_the_same_however_it_was_saved(text in "\\PC{0,40}", at_a_time in 1_usize..9) {
-            // What begins with a mark, or looks as if every other letter were missing, is ambiguous.
+            // The ASCII prefix avoids text that starts with a byte order mark or resembles UTF-16.
             let text = format!("id;{text}");
             let marked = format!("\u{feff}{text}");
             for bytes in [

@@ -7,13 +7,13 @@ use time::UtcDateTime;
 /// The latest instant that RFC 3339 can express. Later timestamps are clamped to it.
 const LATEST: &str = "9999-12-31T23:59:59.999Z";
 
-/// Milliseconds since 1970, of this machine's clock.
+/// Returns the local clock's time in Unix milliseconds.
 pub(crate) fn now_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH);
     since.map_or(0, |since| since.as_millis() as u64)
 }
 
-/// RFC 3339 in UTC with milliseconds: `2026-11-23T14:02:07.250Z`.
+/// Formats a timestamp as RFC 3339 in UTC with milliseconds, such as `2026-11-23T14:02:07.250Z`.
 pub(crate) fn rfc3339(unix_ms: u64) -> String {
     let seconds = i64::try_from(unix_ms / 1_000).unwrap_or(i64::MAX);
     let Ok(instant) = UtcDateTime::from_unix_timestamp(seconds) else {
@@ -23,7 +23,7 @@ pub(crate) fn rfc3339(unix_ms: u64) -> String {
     format!("{year:04}-{month:02}-{day:02}T{}.{:03}Z", clock(unix_ms), unix_ms % 1_000)
 }
 
-/// Time of day in UTC: `14:02:07Z`.
+/// Formats a timestamp's time of day in UTC, such as `14:02:07Z`.
 pub(crate) fn time_of_day(unix_ms: u64) -> String {
     format!("{}Z", clock(unix_ms))
 }

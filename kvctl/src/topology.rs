@@ -1,4 +1,4 @@
-//! What a cluster is declared to be, in TOML, and how that differs from what it is.
+//! Parses a declarative topology file (TOML) and compares it with the cluster.
 
 use crate::args::{ModeArg, Policy};
 use crate::error::Failure;
@@ -16,11 +16,11 @@ use std::path::Path;
 /// The keyspace that every cluster has.
 const DEFAULT: &str = "default";
 
-/// Copies of a key in a keyspace that does not say.
+/// The replication factor for a keyspace that does not specify one.
 const N: u32 = 3;
 
-/// A declared topology. What there is no section for is left as it is; what a section does not
-/// list goes.
+/// A declared topology. An omitted section leaves the cluster unchanged, and anything that a
+/// present section does not list is removed.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Topology {
@@ -29,7 +29,8 @@ pub(crate) struct Topology {
     keyspaces: Option<Vec<Declared>>,
 }
 
-/// A node as it is to be. Zone and weight that are not given stay, and a new node has the usual.
+/// A declared node. An omitted zone or weight is left unchanged, or takes the default for a new
+/// node.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Node {
@@ -39,7 +40,8 @@ struct Node {
     weight: Option<u32>,
 }
 
-/// A keyspace as it is to be. What is not given stays, and a new one has the usual.
+/// A declared keyspace. An omitted setting is left unchanged, or takes the default for a new
+/// keyspace.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Declared {
@@ -50,7 +52,7 @@ struct Declared {
     mode: Option<String>,
 }
 
-/// A difference: the change that ends it, and its words.
+/// A difference from the declared topology, with the change that resolves it and its description.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Difference {
     pub change: Change,
@@ -64,10 +66,10 @@ impl Difference {
 }
 
 impl Topology {
-    /// Reads a file.
+    /// Reads and validates a topology file.
     pub(crate) fn read(path: &Path) -> Result<Self, Failure> {
         let unusable = |why: String| {
-            Failure::usage(format!("topology {} cannot be used", path.display())).why(why)
+            Failure::usage(format!("cannot use topology file {}", path.display())).why(why)
         };
         let text = crate::text::read(path).map_err(|error| unusable(error.to_string()))?;
         Self::parse(&text).map_err(|why| unusable(why.trim().to_owned()))
@@ -85,7 +87,8 @@ impl Topology {
         Ok(topology)
     }
 
-    /// What has to change for the cluster to be as declared: who comes, who differs, who goes.
+    /// Returns the changes needed to make the cluster match the declaration: additions,
+    /// modifications and removals.
     pub(crate) fn differences(&self, layout: &LayoutView) -> Vec<Difference> {
         let mut found = Vec::new();
         if let Some(nodes) = &self.nodes {
@@ -225,7 +228,7 @@ mod tests {
 
     #[test]
     fn what_is_as_declared_differs_in_nothing() {
-        assert_eq!(words(""), [""; 0], "no section, no opinion");
+        assert_eq!(words(""), [""; 0], "omitted sections must cause no changes");
         let same = r#"
             spread = 2
             nodes = [{ name = "n1", address = "n1", zone = "a", weight = 1 }, { name = "n2", address = "n2:7400" }]

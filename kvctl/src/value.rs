@@ -1,4 +1,4 @@
-//! Values are bytes: where they come from, how they are checked and described.
+//! Reads, verifies, encodes and displays binary values.
 
 use crate::args::Put;
 use crate::error::Failure;
@@ -18,16 +18,16 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 use tokio::io::AsyncReadExt;
 
-/// Longest value that leaves room for the rest of its message. What a keyspace allows is the
-/// server's to judge.
+/// Maximum value size that leaves room for the rest of the message. The server enforces the
+/// keyspace's own limit.
 pub(crate) const SENDABLE_BYTES_MAX: usize = MESSAGE_BYTES_MAX - 64 * 1024;
 
-/// The value a put names. Exactly one source.
+/// Reads the value of a put from its single source.
 pub(crate) async fn of_put(put: &mut Put) -> Result<Bytes, Failure> {
     let literal = put.value.take();
     let flags = put.value_file.is_some() || put.value_b64.is_some() || put.value_hex.is_some();
     if literal.is_some() && flags {
-        return Err(Failure::usage("the value is given twice"));
+        return Err(Failure::usage("the value was specified more than once"));
     }
     let value: Bytes = match (literal, &put.value_file, &put.value_b64, &put.value_hex) {
         (Some(value), ..) => value.into_vec().into(),
@@ -40,7 +40,7 @@ pub(crate) async fn of_put(put: &mut Put) -> Result<Bytes, Failure> {
     Ok(value)
 }
 
-/// Refuses a value that fits in no message.
+/// Rejects a value that is too large for any message.
 pub(crate) fn check_size(length: usize) -> Result<(), Failure> {
     if length <= SENDABLE_BYTES_MAX {
         return Ok(());
@@ -48,12 +48,12 @@ pub(crate) fn check_size(length: usize) -> Result<(), Failure> {
     Err(Failure::new(
         Exit::Usage,
         "VALUE_TOO_LARGE",
-        format!("no value may have more than {SENDABLE_BYTES_MAX} bytes"),
+        format!("the value exceeds the maximum size of {SENDABLE_BYTES_MAX} bytes"),
     )
     .state("nothing was sent"))
 }
 
-/// The checksum that the server reports for this value of a key.
+/// Computes the checksum that the server reports for this key and value.
 pub(crate) fn checksum(key: &[u8], value: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(key);
@@ -61,50 +61,50 @@ pub(crate) fn checksum(key: &[u8], value: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-/// Refuses a value that is not what its writer sent.
+/// Fails if a value does not match the checksum recorded when it was written.
 pub(crate) fn verify(key: &[u8], sibling: &Sibling) -> Result<(), Failure> {
     let found = checksum(key, &sibling.value);
     if found == sibling.checksum {
         return Ok(());
     }
     let what = format!(
-        "the value of {} is damaged: checksum {found:08x}, written with {:08x}",
+        "the value of {} is corrupt: its checksum is {found:08x}, expected {:08x}",
         crate::key::show(key),
         sibling.checksum
     );
     Err(Failure::new(Exit::Internal, "CHECKSUM_MISMATCH", what)
         .state("nothing was written to stdout")
-        .advice("the same command through another node, with --endpoint HOST:PORT"))
+        .advice("retry through another node with --endpoint HOST:PORT"))
 }
 
-/// SHA-256 in hex.
+/// Returns the SHA-256 hash in hex.
 pub(crate) fn sha256(bytes: &[u8]) -> String {
     hex(&Sha256::digest(bytes))
 }
 
-/// Base64, standard alphabet, padded.
+/// Encodes bytes as padded base64 with the standard alphabet.
 pub(crate) fn base64(bytes: &[u8]) -> String {
     STANDARD.encode(bytes)
 }
 
-/// The bytes a base64 text stands for.
+/// Decodes base64 text.
 pub(crate) fn from_base64(text: &str) -> Result<Vec<u8>, Failure> {
-    STANDARD.decode(text.trim()).map_err(|error| Failure::usage(format!("not base64: {error}")))
+    STANDARD.decode(text.trim()).map_err(|error| Failure::usage(format!("invalid base64: {error}")))
 }
 
-/// The bytes a hex text stands for.
+/// Decodes hex text.
 pub(crate) fn from_hex(text: &str) -> Result<Vec<u8>, Failure> {
     proto::format::from_hex(text.trim().as_bytes())
-        .ok_or_else(|| Failure::usage("not hex: an even number of 0-9a-f is needed"))
+        .ok_or_else(|| Failure::usage("invalid hex: expected an even number of digits from 0-9a-f"))
 }
 
-/// Whether a terminal would show these bytes as the text they are.
+/// Returns whether the bytes are text that a terminal can display safely.
 pub(crate) fn is_text(bytes: &[u8]) -> bool {
     std::str::from_utf8(bytes)
         .is_ok_and(|text| !text.chars().any(|c| c.is_control() && !"\n\t\r".contains(c)))
 }
 
-/// The first characters of a value that is text, on one line; empty if it is not.
+/// Returns the first characters of a text value on one line, or an empty string for a binary value.
 pub(crate) fn preview(bytes: &[u8]) -> String {
     const SHOWN: usize = 40;
     if !is_text(bytes) {
@@ -119,7 +119,7 @@ pub(crate) fn preview(bytes: &[u8]) -> String {
     shown
 }
 
-/// Writes a file that the user named: whole or not at all, unless it is a link, pipe or device.
+/// Writes a user-specified file. The write is atomic unless the path is a link, pipe or device.
 pub(crate) fn write_file(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
     proto::file::write(path, bytes, 0o666).map_err(|error| Failure::file(path, &error))
 }
@@ -127,13 +127,13 @@ pub(crate) fn write_file(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
 async fn file(path: &Path) -> Result<Bytes, Failure> {
     match tokio::fs::read(path).await {
         Ok(bytes) => Ok(bytes.into()),
-        Err(error) => Err(Failure::usage(format!("value file {}: {error}", path.display()))),
+        Err(error) => Err(Failure::usage(format!("failed to read value file {}: {error}", path.display()))),
     }
 }
 
 async fn stdin(asked_for: bool) -> Result<Bytes, Failure> {
     if !asked_for && let Some(why) = no_value() {
-        return Err(Failure::usage("no value is given")
+        return Err(Failure::usage("no value was given")
             .why(why)
             .advice("kvctl put KEY VALUE\nkvctl put KEY < FILE"));
     }
@@ -142,12 +142,13 @@ async fn stdin(asked_for: bool) -> Result<Bytes, Failure> {
         .take(SENDABLE_BYTES_MAX as u64 + 1)
         .read_to_end(&mut value)
         .await
-        .map_err(|error| Failure::usage(format!("stdin: {error}")))?;
+        .map_err(|error| Failure::usage(format!("failed to read stdin: {error}")))?;
     Ok(value.into())
 }
 
-/// Why nobody can have meant standard input as a value: it is what every command has that is given
-/// none, or somebody else's. Of a pipe nothing can be told.
+/// Returns the reason why stdin cannot be the intended value: it is a terminal, the null device, or
+/// a file that another process is reading. A pipe is always accepted, because its purpose cannot be
+/// determined.
 fn no_value() -> Option<&'static str> {
     if io::stdin().is_terminal() {
         return Some("standard input is a terminal");
@@ -156,12 +157,12 @@ fn no_value() -> Option<&'static str> {
     let found = stdin.metadata().ok()?;
     let null = || Path::new("/dev/null").metadata().is_ok_and(|null| null.rdev() == found.rdev());
     if found.file_type().is_char_device() && null() {
-        return Some("standard input is the null device; an empty value is written ''");
+        return Some("standard input is the null device; use '' to store an empty value");
     }
-    // Where it stands is shared with whoever opened it.
+    // The file position is shared with the process that opened the file.
     let read_before = found.is_file() && stdin.stream_position().is_ok_and(|at| at > 0);
     read_before
-        .then_some("standard input is a file that somebody is reading, such as the loop this is in")
+        .then_some("standard input is a partly read file, such as the input of an enclosing shell loop")
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ pub(crate) enum Keyspaces {
     /// Show a keyspace's settings
     #[command(after_help = "Examples:\n  kvctl keyspaces show default")]
     Show {
+        /// Name of the keyspace
         #[arg(value_name = "NAME")]
         name: String,
     },
@@ -19,6 +20,7 @@ pub(crate) enum Keyspaces {
         after_help = "Examples:\n  kvctl keyspaces create billing --n 3 --r 2 --w 3 --mode strict\n  kvctl keyspaces create logs --compression zstd\n  kvctl keyspaces create sessions --conflicts newest\n  kvctl keyspaces create events --group-by /\n  kvctl keyspaces create locks --mode linearizable"
     )]
     Create {
+        /// Name of the keyspace
         #[arg(value_name = "NAME")]
         name: String,
         #[command(flatten)]
@@ -32,6 +34,7 @@ pub(crate) enum Keyspaces {
         after_help = "Examples:\n  kvctl keyspaces delete logs --dry-run\n  kvctl keyspaces delete logs --yes --force=data-loss"
     )]
     Delete {
+        /// Name of the keyspace
         #[arg(value_name = "NAME")]
         name: String,
         #[command(flatten)]
@@ -85,7 +88,9 @@ pub(crate) enum ConflictsArg {
 /// A keyspace's mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum ModeArg {
+    /// Count fallback nodes toward W when primary replicas are unavailable
     Sloppy,
+    /// Count only primary replicas toward W
     Strict,
     /// Agree on a single value by majority consensus; can only be chosen at creation and cannot be
     /// changed

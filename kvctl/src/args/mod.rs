@@ -219,6 +219,7 @@ pub(crate) enum Command {
         after_help = "Examples:\n  kvctl completions bash > /etc/bash_completion.d/kvctl\n  source <(kvctl completions zsh)"
     )]
     Completions {
+        /// Shell to print the script for
         #[arg(value_enum, value_name = "SHELL")]
         shell: clap_complete::Shell,
     },

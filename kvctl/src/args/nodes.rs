@@ -25,6 +25,7 @@ pub(crate) enum Nodes {
         after_help = "Examples:\n  kvctl nodes show n2\n  kvctl nodes show n2 -o json | jq .data.latency"
     )]
     Show {
+        /// Name of the node
         #[arg(value_name = "NODE")]
         node: String,
     },
@@ -41,6 +42,7 @@ pub(crate) enum Nodes {
     /// Allow a drained node to accept client requests again
     #[command(after_help = "Examples:\n  kvctl nodes undrain n4")]
     Undrain {
+        /// Name of the node
         #[arg(value_name = "NODE")]
         node: String,
     },

@@ -119,6 +119,7 @@ pub(crate) struct Replace {
     after_help = "Examples:\n  kvctl nodes set n4 --weight 2\n  kvctl nodes set n4 --zone b --dry-run\n  kvctl nodes set n4 --address 10.0.2.4:7400"
 )]
 pub(crate) struct Set {
+    /// Name of the node
     #[arg(value_name = "NODE")]
     pub node: String,
     #[command(flatten)]
@@ -150,6 +151,7 @@ confirmation.
 Examples:
   kvctl nodes drain n4 --wait && ssh n4 systemctl restart kvd")]
 pub(crate) struct Drain {
+    /// Name of the node
     #[arg(value_name = "NODE")]
     pub node: String,
     /// Wait until the node has no requests in flight, up to --timeout
@@ -166,6 +168,7 @@ Examples:
   kvctl nodes wait n4 --for in-sync
   kvctl nodes wait n4 --for left")]
 pub(crate) struct WaitNode {
+    /// Name of the node
     #[arg(value_name = "NODE")]
     pub node: String,
     /// Condition to wait for
@@ -289,6 +292,7 @@ pub(crate) enum Plan {
     /// Show a saved plan
     #[command(after_help = "Examples:\n  kvctl plan show p.json")]
     Show {
+        /// Saved plan file
         #[arg(value_name = "PLAN")]
         file: PathBuf,
     },
@@ -310,6 +314,7 @@ pub(crate) enum Plan {
         after_help = "Examples:\n  kvctl plan apply p.json\n  kvctl plan apply p.json --yes --op-id deploy-812"
     )]
     Apply {
+        /// Saved plan file
         #[arg(value_name = "PLAN")]
         file: PathBuf,
         #[command(flatten)]
@@ -318,6 +323,7 @@ pub(crate) enum Plan {
     /// Delete a saved plan file
     #[command(after_help = "Examples:\n  kvctl plan discard p.json")]
     Discard {
+        /// Saved plan file
         #[arg(value_name = "PLAN")]
         file: PathBuf,
     },
@@ -344,6 +350,7 @@ pub(crate) enum Ops {
     /// Show an operation's transfers, their rate, and the reason for any stall
     #[command(after_help = "Examples:\n  kvctl ops show op-7f3a1b2c\n  kvctl ops show deploy-812")]
     Show {
+        /// Operation ID, or the name given with --op-id
         #[arg(value_name = "OP")]
         op: String,
     },
@@ -352,6 +359,7 @@ pub(crate) enum Ops {
         after_help = "Examples:\n  kvctl ops wait op-7f3a1b2c\n  kvctl ops wait deploy-812 --timeout 30m"
     )]
     Wait {
+        /// Operation ID, or the name given with --op-id
         #[arg(value_name = "OP")]
         op: String,
         /// Stop waiting after this long without progress; the operation continues
@@ -361,12 +369,14 @@ pub(crate) enum Ops {
     /// Pause an operation's data transfers; client writes continue
     #[command(after_help = "Examples:\n  kvctl ops pause op-7f3a1b2c")]
     Pause {
+        /// Operation ID, or the name given with --op-id
         #[arg(value_name = "OP")]
         op: String,
     },
     /// Resume a paused operation's data transfers
     #[command(after_help = "Examples:\n  kvctl ops resume op-7f3a1b2c")]
     Resume {
+        /// Operation ID, or the name given with --op-id
         #[arg(value_name = "OP")]
         op: String,
     },
@@ -375,6 +385,7 @@ pub(crate) enum Ops {
         after_help = "Examples:\n  kvctl ops throttle op-7f3a1b2c 30MiB/s\n  kvctl ops throttle op-7f3a1b2c none"
     )]
     Throttle {
+        /// Operation ID, or the name given with --op-id
         #[arg(value_name = "OP")]
         op: String,
         /// Maximum rate, such as 60MiB/s, or `none` for no limit
@@ -385,6 +396,7 @@ pub(crate) enum Ops {
     /// place
     #[command(after_help = "Examples:\n  kvctl ops cancel op-7f3a1b2c")]
     Cancel {
+        /// Operation ID, or the name given with --op-id
         #[arg(value_name = "OP")]
         op: String,
         #[command(flatten)]

@@ -1,5 +1,6 @@
-//! `completions`: a script that has the shell ask kvctl what a word may become, and the answers. Names
-//! of nodes, keyspaces and operations come from the cluster, or are left out if it takes too long.
+//! `completions`: prints a shell script that calls kvctl for completions, and serves those calls.
+//! Node, keyspace and operation names are fetched from the cluster, and are omitted if that takes
+//! too long.
 
 use crate::args::{Cli, Global};
 use crate::config::Settings;
@@ -15,18 +16,18 @@ use proto::profile::{Profiles, config_path, read_config};
 use proto::v1::ClusterView;
 use std::time::Duration;
 
-/// Set by the script, to the name of the shell.
+/// Environment variable that the completion script sets to the shell's name.
 const VARIABLE: &str = "KVCTL_COMPLETE";
 
-/// Nobody who types waits longer for a name.
+/// Timeout for fetching names, short enough not to interrupt typing.
 const PATIENCE: Duration = Duration::from_millis(300);
 
-/// Prints the script.
+/// Prints the completion script.
 pub(crate) fn run(shell: Shell) -> Result<Exit, Failure> {
     let mut script = Vec::new();
     let shells = Shells::builtins();
     let known = shells.completer(&shell.to_string());
-    let known = known.ok_or_else(|| Failure::internal("no script for this shell"))?;
+    let known = known.ok_or_else(|| Failure::internal("completions are not supported for this shell"))?;
     known
         .write_registration(VARIABLE, "kvctl", "kvctl", "kvctl", &mut script)
         .map_err(|error| Failure::internal(error.to_string()))?;
@@ -34,14 +35,14 @@ pub(crate) fn run(shell: Shell) -> Result<Exit, Failure> {
     Ok(Exit::Ok)
 }
 
-/// Answers the script, if it is who asks.
+/// Prints completions if kvctl was invoked by the completion script. Returns whether it was.
 pub(crate) fn answer() -> bool {
     let asked = CompleteEnv::with_factory(|| with_names(Cli::command())).var(VARIABLE);
-    // The shell shows nothing where there is nothing to show.
+    // On an error, offer no completions.
     asked.try_complete(std::env::args_os(), std::env::current_dir().ok().as_deref()).unwrap_or(true)
 }
 
-/// The definitions, with what is known to stand where a name is wanted.
+/// Adds dynamic completion to the arguments that take a node, keyspace, operation or profile name.
 fn with_names(command: Command) -> Command {
     let of_keyspaces = command.get_name() == "keyspaces";
     let command = command.mut_args(|arg| named(arg, false));
@@ -89,7 +90,7 @@ fn profiles() -> Vec<String> {
     read().unwrap_or_default()
 }
 
-/// What the cluster knows that the words typed so far lead to.
+/// Extracts names from the cluster that the partial command line points to.
 fn of_cluster(names: impl FnOnce(ClusterView) -> Vec<String>) -> Vec<String> {
     let view = || {
         let words: Vec<String> =
@@ -104,7 +105,7 @@ fn of_cluster(names: impl FnOnce(ClusterView) -> Vec<String>) -> Vec<String> {
     view().map(names).unwrap_or_default()
 }
 
-/// The flags that lead to a cluster, in a line that is not finished.
+/// Parses the connection flags from a partial command line.
 fn typed(words: &[String]) -> Global {
     let all = |flags: &[&str]| {
         let value = |(at, word): (usize, &String)| match word.split_once('=') {

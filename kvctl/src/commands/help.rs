@@ -1,4 +1,4 @@
-//! `help`: of a command, or the exit codes.
+//! `help`: prints the help for a command, or the list of exit codes.
 
 use crate::args::Cli;
 use crate::config::{Settings, Stream};
@@ -25,14 +25,15 @@ fn exit_codes(stdout: Stream) -> String {
     table.shown(false, stdout)
 }
 
-/// The definition of a command, such as `nodes add`; of no words, kvctl's own.
+/// Returns the definition of a command such as `nodes add`, or of the top-level command if `path`
+/// is empty.
 pub(super) fn find(path: &[String]) -> Result<Command, Failure> {
     let mut root = Cli::command();
     root.build();
     let mut command = &root;
     for name in path {
         command = command.find_subcommand(name).ok_or_else(|| {
-            Failure::usage(format!("there is no help on {}", path.join(" ")))
+            Failure::usage(format!("unknown help topic: {}", path.join(" ")))
                 .advice("kvctl help\nkvctl help exit-codes")
         })?;
     }

@@ -1,4 +1,4 @@
-//! `man`: manual pages, from the definitions of the commands.
+//! `man`: generates man pages from the argument definitions.
 
 use crate::commands::help::find;
 use crate::error::Failure;

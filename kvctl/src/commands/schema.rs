@@ -1,4 +1,4 @@
-//! `schema`: what `-o json` prints, as JSON Schema, made from the types that are printed.
+//! `schema`: prints the JSON Schema of `-o json` output, generated from the output types.
 
 use super::bulk::{backup, bench, dump, load};
 use super::cluster::{
@@ -20,7 +20,7 @@ use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::Serialize;
 use serde_json::json;
 
-/// Commands that change the cluster: they print the plan, or the operation it became.
+/// Commands that change the cluster. They print either the plan or the resulting operation.
 const CHANGES: [&str; 9] = [
     "nodes add",
     "nodes remove",
@@ -39,23 +39,23 @@ const STEERING: [&str; 5] = ["ops show", "ops wait", "ops pause", "ops resume", 
 const HINTS: [&str; 5] =
     ["hints list", "hints pause", "hints resume", "hints replay", "hints drop"];
 
-/// One shape of a document, and which commands print it.
+/// One JSON document type and the commands that print it.
 struct Document {
     name: &'static str,
     commands: Vec<&'static str>,
     describe: fn(&mut SchemaGenerator) -> Schema,
 }
 
-/// A document, as the list has it.
+/// An entry in the list of schemas.
 #[derive(Debug, JsonSchema, Serialize)]
 struct Listed {
     schema: &'static str,
-    /// The commands that print it.
+    /// The commands that print documents with this schema.
     commands: Vec<&'static str>,
 }
 
-/// Prints the schema of what is named: a command, or a document by its `schema`. Lists them if
-/// nothing is.
+/// Prints the schema for a command or for a document's `schema` name. Lists all schemas if no name
+/// is given.
 pub(crate) fn run(settings: &Settings, name: &[String]) -> Result<Exit, Failure> {
     if name.is_empty() {
         return list(settings);
@@ -64,23 +64,23 @@ pub(crate) fn run(settings: &Settings, name: &[String]) -> Result<Exit, Failure>
     let mut found = documents();
     found.retain(|it| plain(it.name) == wanted || it.commands.iter().any(|c| plain(c) == wanted));
     if found.is_empty() {
-        let what = format!("there is no schema of {}", name.join(" "));
+        let what = format!("no schema found for {}", name.join(" "));
         return Err(Failure::new(Exit::NotFound, "SCHEMA_UNKNOWN", what)
-            .why("that is neither a command that prints JSON nor the name of a document")
+            .why("the name is neither a command that prints JSON nor a schema name")
             .advice("kvctl schema"));
     }
     output::print_json(settings, &described(&found))?;
     Ok(Exit::Ok)
 }
 
-/// `quorum what-if` and `kvctl.quorum.what_if/v1` are the same to who asks.
+/// Normalizes a name so that `quorum what-if` and `kvctl.quorum.what_if/v1` compare equal.
 fn plain(name: &str) -> String {
     let name = name.strip_prefix("kvctl.").unwrap_or(name);
     name.strip_suffix("/v1").unwrap_or(name).replace(['.', '_', '-'], " ")
 }
 
-/// One schema of all these documents: what is printed is one of them. Nothing in it refers to another
-/// place, so that a part of it can be read by itself.
+/// Builds one schema that matches any of these documents. Subschemas are inlined, so that each part
+/// can be read on its own.
 fn described(documents: &[Document]) -> Schema {
     let settings = SchemaSettings::draft2020_12().for_serialize();
     let mut generator = settings.with(|it| it.inline_subschemas = true).into_generator();
@@ -102,7 +102,7 @@ fn described(documents: &[Document]) -> Schema {
 fn list(settings: &Settings) -> Result<Exit, Failure> {
     let mut listed: Vec<Listed> = Vec::new();
     for Document { name, commands, .. } in documents() {
-        // One that is printed in two shapes is there twice.
+        // A schema with two document types has two consecutive entries.
         if listed.last().is_none_or(|last| last.schema != name) {
             listed.push(Listed { schema: name, commands });
         }
@@ -125,7 +125,7 @@ fn document<T: JsonSchema>(name: &'static str, commands: &[&'static str]) -> Doc
     Document { name, commands: commands.to_vec(), describe: T::json_schema }
 }
 
-/// A document in the envelope of answers about a cluster.
+/// Describes a document that is wrapped in the standard cluster envelope.
 fn answer<T: JsonSchema>(name: &'static str, commands: &[&'static str]) -> Document {
     document::<Envelope<T>>(name, commands)
 }

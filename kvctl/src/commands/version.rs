@@ -1,4 +1,4 @@
-//! `version`: of kvctl, and of kvd where a node can be reached.
+//! `version`: prints the kvctl version, and the kvd version if a node is reachable.
 
 use crate::config::Settings;
 use crate::connection::Connection;
@@ -14,10 +14,10 @@ const KVCTL: &str = env!("CARGO_PKG_VERSION");
 #[derive(Debug, JsonSchema, Serialize)]
 pub(super) struct Version {
     kvctl: &'static str,
-    /// Of the node that answered; null if none did.
+    /// The kvd version of the node that responded, or null if none did.
     kvd: Option<String>,
     node: Option<String>,
-    /// The protocol level that the cluster uses; null if no node reported one.
+    /// The protocol level that the cluster uses, or null if no node reported one.
     protocol_level: Option<u32>,
 }
 

@@ -18,7 +18,7 @@ use serde::Serialize;
 use std::io::{self, ErrorKind, Write};
 use table::{Table, wrapped};
 
-/// The envelope of every answer about a cluster.
+/// The JSON envelope around every result that describes a cluster.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct Envelope<T> {
     pub schema: &'static str,
@@ -32,7 +32,7 @@ pub(crate) struct Envelope<T> {
     pub data: T,
 }
 
-/// A cluster in the envelope.
+/// The name and ID of a cluster.
 #[derive(Clone, Debug, JsonSchema, Serialize)]
 pub(crate) struct ClusterName {
     pub name: String,
@@ -40,7 +40,7 @@ pub(crate) struct ClusterName {
 }
 
 impl<T> Envelope<T> {
-    /// An answer taken from a view of the cluster.
+    /// Creates an envelope with the metadata of a cluster view.
     pub(crate) fn of_view(schema: &'static str, view: &ClusterView, data: T) -> Self {
         Self {
             schema,
@@ -52,7 +52,7 @@ impl<T> Envelope<T> {
         }
     }
 
-    /// An answer that names no more of the cluster than it knows.
+    /// Creates an envelope without cluster metadata.
     pub(crate) fn bare(schema: &'static str, data: T) -> Self {
         Self {
             schema,
@@ -65,23 +65,23 @@ impl<T> Envelope<T> {
     }
 }
 
-/// An answer in each of its forms.
+/// A command's result in all of its output formats.
 pub(crate) struct Answer<'a, T> {
     pub envelope: &'a Envelope<T>,
-    /// Text above the table, for people only.
+    /// Text printed above the table in human-readable output.
     pub heading: String,
     pub table: Table,
-    /// What `-o name` prints, one a line.
+    /// The names that `-o name` prints, one per line.
     pub names: Vec<String>,
 }
 
 impl<T: Serialize> Answer<'_, T> {
-    /// Prints the answer in the form that is wanted.
+    /// Prints the result in the selected format.
     pub(crate) fn print(&self, settings: &Settings) -> Result<(), Failure> {
         write(self.text(settings)?.as_bytes())
     }
 
-    /// The answer in the form that is wanted.
+    /// Renders the result in the selected format.
     pub(crate) fn text(&self, settings: &Settings) -> Result<String, Failure> {
         render(settings, &self.envelope.erased(), &self.heading, &self.table, &self.names)
     }
@@ -126,8 +126,8 @@ fn render(
     })
 }
 
-/// Sentences broken between words rather than where a terminal ends. Lines that are set in are drawings,
-/// or commands to copy, and stay as they are.
+/// Wraps lines at word boundaries to fit the terminal. Indented lines are left unchanged because
+/// they are diagrams or commands to copy.
 fn sentences(text: &str, columns: usize) -> String {
     let stays = |line: &str| line.starts_with(' ') || screen::width(line) <= columns;
     let line = |line: &str| match stays(line) {
@@ -137,19 +137,20 @@ fn sentences(text: &str, columns: usize) -> String {
     text.lines().map(line).collect()
 }
 
-/// A JSON document with its newline.
+/// Serializes a value as an indented JSON document with a trailing newline.
 pub(crate) fn pretty(value: Erased<'_>) -> Result<String, Failure> {
     let text = serde_json::to_string_pretty(value);
     text.map(|text| text + "\n").map_err(|error| Failure::internal(error.to_string()))
 }
 
-/// A JSON object on one line. Generic, because `dump` calls it for every record.
+/// Serializes a value as one line of JSON. This is generic because `dump` calls it for every
+/// record.
 pub(crate) fn one_line(value: &impl Serialize) -> Result<String, Failure> {
     let text = serde_json::to_string(value);
     text.map(|text| text + "\n").map_err(|error| Failure::internal(error.to_string()))
 }
 
-/// Prints a JSON value in the JSON form that is wanted.
+/// Prints a value as JSON or JSONL, depending on the selected format.
 pub(crate) fn print_json(settings: &Settings, value: Erased<'_>) -> Result<(), Failure> {
     let text = match settings.format {
         Format::Jsonl => one_line(&value)?,
@@ -158,23 +159,24 @@ pub(crate) fn print_json(settings: &Settings, value: Erased<'_>) -> Result<(), F
     write(text.as_bytes())
 }
 
-/// The only way to stdout. A reader that went away ends the command quietly.
+/// Writes to stdout. All output goes through this function, so that a broken pipe ends the command
+/// quietly.
 pub(crate) fn write(bytes: &[u8]) -> Result<(), Failure> {
     let mut stdout = io::stdout().lock();
     stdout.write_all(bytes).and_then(|()| stdout.flush()).map_err(|error| match error.kind() {
         ErrorKind::BrokenPipe => Failure::new(Exit::BrokenPipe, "BROKEN_PIPE", ""),
-        _ => Failure::new(Exit::Internal, "STDOUT", format!("stdout: {error}")),
+        _ => Failure::new(Exit::Internal, "STDOUT", format!("failed to write to stdout: {error}")),
     })
 }
 
-/// A remark on stderr. Nobody reading it is no reason to fail.
+/// Prints an informational message on stderr, ignoring write errors.
 pub(crate) fn note(settings: &Settings, text: &str) {
     if !settings.quiet {
         let _ = writeln!(io::stderr(), "{}", printable(&advice::here(text)));
     }
 }
 
-/// Whether errors are to be JSON, for those that come before the arguments are understood.
+/// Returns whether errors should be JSON, for errors that occur before the arguments are parsed.
 pub(crate) fn json_wanted() -> bool {
     let args: Vec<String> =
         std::env::args_os().map(|arg| arg.to_string_lossy().into_owned()).collect();
@@ -192,7 +194,7 @@ fn asks_for_json(args: &[String], env: Option<&str>) -> bool {
     flag.or(env).is_some_and(json)
 }
 
-/// The envelope on one line; of a list, each element on its own.
+/// Serializes a list as one line per element, and any other result as its envelope on one line.
 fn lines(envelope: &Envelope<Erased<'_>>) -> Result<String, Failure> {
     let data = serde_json::to_value(envelope.data)
         .map_err(|error| Failure::internal(error.to_string()))?;

@@ -8,27 +8,27 @@ use proto::format::size;
 use std::io::{self, IsTerminal, Write};
 use std::time::{Duration, Instant};
 
-/// A line at the latest after this long…
+/// Maximum interval between progress lines.
 const LINE_EVERY: Duration = Duration::from_secs(10);
-/// …and sooner after this much more of the whole, but never more often than every second.
+/// Progress, in percent, after which a line is printed early.
 const LINE_EVERY_PERCENT: u64 = 5;
 const LINE_AT_MOST_EVERY: Duration = Duration::from_secs(1);
 
-/// What was done so far.
+/// Running totals of a bulk command.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Tally {
     pub keys: u64,
-    /// Of these, those that were as they should be before.
+    /// Number of keys, included in `keys`, that already had the right values.
     pub unchanged: u64,
     pub skipped: u64,
     pub failed: u64,
-    /// Of values.
+    /// Total size of the values in bytes.
     pub bytes: u64,
-    /// Of the source; what the total counts.
+    /// Bytes consumed from the source, in the same unit as the progress total.
     pub source_bytes: u64,
 }
 
-/// Shows a tally as it grows.
+/// The progress display of a bulk command.
 pub(crate) struct Progress {
     verb: &'static str,
     shown: Shown,
@@ -37,19 +37,19 @@ pub(crate) struct Progress {
     pace: LineThrottle,
 }
 
-/// When the next line is due: soon enough to see that it gets on, never so often that it floods.
+/// A rate limiter for progress lines, which shows regular progress without flooding the output.
 pub(crate) struct LineThrottle {
     last_line: Instant,
     last_percent: u64,
 }
 
 impl LineThrottle {
-    /// Starts now, from nothing.
+    /// Creates a throttle that starts now at 0%.
     pub(crate) fn new() -> Self {
         Self { last_line: Instant::now(), last_percent: 0 }
     }
 
-    /// Whether a line is due; one that is counts as printed.
+    /// Returns whether a line should be printed now, and if so records it as printed.
     pub(crate) fn due(&mut self, percent: u64) -> bool {
         let waited = self.last_line.elapsed();
         let further = percent >= self.last_percent + LINE_EVERY_PERCENT;
@@ -68,7 +68,7 @@ enum Shown {
 }
 
 impl Progress {
-    /// `total` is the size of the source, if that is known.
+    /// Creates a progress display. `total` is the size of the source, if known.
     pub(crate) fn new(settings: &Settings, verb: &'static str, total: Option<u64>) -> Self {
         let shown = if settings.quiet {
             Shown::Nothing
@@ -86,7 +86,7 @@ impl Progress {
         }
     }
 
-    /// Shows where things stand.
+    /// Shows the current totals.
     pub(crate) fn show(&mut self, tally: &Tally) {
         match &self.shown {
             Shown::Bar(bar) => {
@@ -98,7 +98,7 @@ impl Progress {
         }
     }
 
-    /// Does something that prints, out of the bar's way.
+    /// Hides the progress bar while `print` runs.
     pub(crate) fn aside<T>(&self, print: impl FnOnce() -> T) -> T {
         match &self.shown {
             Shown::Bar(bar) => bar.suspend(print),
@@ -106,7 +106,7 @@ impl Progress {
         }
     }
 
-    /// Takes the bar away and says how long it took.
+    /// Removes the progress bar and returns the elapsed time.
     pub(crate) fn finish(&self) -> Duration {
         if let Shown::Bar(bar) = &self.shown {
             bar.finish_and_clear();

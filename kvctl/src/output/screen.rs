@@ -3,16 +3,16 @@
 use std::fmt::Write;
 use unicode_width::UnicodeWidthChar;
 
-/// What of the terminal was drawn on.
+/// The region of the terminal that was last drawn.
 #[derive(Debug, Default)]
 pub(crate) struct Screen {
-    /// Rows above the cursor that are ours.
+    /// Number of rows above the cursor that were drawn.
     rows: usize,
 }
 
 impl Screen {
-    /// What to send for `text` to stand where the last one did. Lines that a terminal of this size has
-    /// no room for are left out, or they would be drawn once more each time.
+    /// Returns the output that replaces the previous text with `text`. Lines that do not fit the
+    /// terminal are omitted, because scrolling would duplicate them on every redraw.
     pub(crate) fn draw(&mut self, text: &str, columns: usize, height: usize) -> String {
         let mut sent = String::new();
         if self.rows > 0 {
@@ -37,7 +37,7 @@ impl Screen {
     }
 }
 
-/// Columns that a line takes, without what colours it.
+/// Returns the display width of a line, ignoring colour escape sequences.
 pub(crate) fn width(line: &str) -> usize {
     let mut in_sequence = false;
     let mut width = 0;
@@ -62,7 +62,7 @@ mod tests {
         assert_eq!(screen.draw("one\ntwo\n", 80, 24), "\r\x1b[Jone\ntwo\n");
         assert_eq!(screen.draw("three\n", 80, 24), "\x1b[2A\r\x1b[Jthree\n");
         assert_eq!(screen.draw("", 80, 24), "\x1b[1A\r\x1b[J");
-        // A line of twelve columns takes two rows of ten, whatever its colour.
+        // A 12-column line takes two 10-column rows, regardless of colour.
         screen.draw("\x1b[33m123456789012\x1b[0m\n", 10, 24);
         assert!(screen.draw("x", 10, 24).starts_with("\x1b[2A"));
     }

@@ -5,22 +5,21 @@ use crate::output::screen;
 use std::borrow::Cow;
 use unicode_width::UnicodeWidthStr;
 
-/// Spaces between two columns.
+/// Number of spaces between columns.
 const GAP: usize = 2;
 
-/// Words of a column run on over several lines rather than that another is left out, but not in less
-/// than this.
+/// Minimum width to which a column is wrapped before another column is dropped.
 const ROOM_FOR_WORDS: usize = 32;
 
-/// The same once no column can be left out any more.
+/// Minimum width to which a column is wrapped once no more columns can be dropped.
 const LEAST_ROOM_FOR_WORDS: usize = 8;
 
-/// Rows under titles. Columns marked wide are left out of the plain table.
+/// A table with a header row. Wide columns are omitted from the default format.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Table {
     columns: Vec<Column>,
     rows: Vec<Vec<Cell>>,
-    /// Titles of columns that a narrow terminal does without, the least important first.
+    /// Titles of the columns that may be dropped on a narrow terminal, least important first.
     spare: &'static [&'static str],
 }
 
@@ -37,7 +36,7 @@ pub(crate) struct Cell {
     tone: Tone,
 }
 
-/// Colour of a cell. Its words say the same without it.
+/// The colour of a cell. The cell's text must convey the same meaning without it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Tone {
     #[default]
@@ -47,7 +46,7 @@ pub(crate) enum Tone {
 }
 
 impl Tone {
-    /// The escape sequence that switches it on.
+    /// Returns the escape sequence that enables this colour.
     pub(crate) fn sequence(self) -> &'static str {
         match self {
             Self::Plain => "",
@@ -58,22 +57,22 @@ impl Tone {
 }
 
 impl Cell {
-    /// A coloured cell.
+    /// Creates a coloured cell.
     pub(crate) fn toned(text: impl Into<String>, tone: Tone) -> Self {
         Self { text: crate::printable::printable(&text.into()), tone }
     }
 
-    /// The same, and something more.
+    /// Appends a comma and more text to the cell.
     pub(crate) fn and(self, more: &str) -> Self {
         Self::toned(format!("{}, {more}", self.text), self.tone)
     }
 
-    /// The same in another colour.
+    /// Changes the cell's colour.
     pub(crate) fn marked(self, tone: Tone) -> Self {
         Self { tone, ..self }
     }
 
-    /// The same, behind the name of what it is said of.
+    /// Prepends a name to the cell's text.
     pub(crate) fn after(self, name: &str) -> Self {
         Self::toned(format!("{name} {}", self.text), self.tone)
     }
@@ -86,7 +85,7 @@ impl<T: Into<String>> From<T> for Cell {
 }
 
 impl Table {
-    /// An empty table; a title that starts with `+` is of a wide column.
+    /// Creates an empty table. A title that starts with `+` marks a wide column.
     pub(crate) fn new(titles: &[&'static str]) -> Self {
         let columns = titles.iter().map(|title| match title.strip_prefix('+') {
             Some(title) => Column { title: title.into(), wide: true },
@@ -95,20 +94,20 @@ impl Table {
         Self { columns: columns.collect(), rows: Vec::new(), spare: &[] }
     }
 
-    /// The same, of which a narrow terminal does without these columns, the least important first.
+    /// Sets the columns that may be dropped on a narrow terminal, least important first.
     pub(crate) fn sparing(self, spare: &'static [&'static str]) -> Self {
         Self { spare, ..self }
     }
 
-    /// Adds a row of as many cells as there are columns.
+    /// Adds a row, which must have one cell per column.
     pub(crate) fn row(&mut self, cells: Vec<Cell>) {
-        assert_eq!(cells.len(), self.columns.len(), "a cell for every column");
+        assert_eq!(cells.len(), self.columns.len(), "a row must have one cell per column");
         self.rows.push(cells);
     }
 
-    /// Puts a column of as many cells as there are rows in front of the one with this title.
+    /// Inserts a column, with one cell per row, before the column titled `before`.
     pub(crate) fn insert(&mut self, before: &str, title: String, cells: Vec<Cell>) {
-        assert_eq!(cells.len(), self.rows.len(), "a cell for every row");
+        assert_eq!(cells.len(), self.rows.len(), "a column must have one cell per row");
         let found = self.columns.iter().position(|column| column.title == before);
         let at = found.unwrap_or(self.columns.len());
         self.columns.insert(at, Column { title: title.into(), wide: false });
@@ -117,7 +116,7 @@ impl Table {
         }
     }
 
-    /// The table for people: on a terminal no wider than that, unless all columns are wanted.
+    /// Renders the table for display. It is fitted to the terminal width unless `wide` is set.
     pub(crate) fn shown(&self, wide: bool, on: Stream) -> String {
         match on.columns {
             Some(columns) if !wide => self.fitted(columns, on.color),
@@ -125,7 +124,7 @@ impl Table {
         }
     }
 
-    /// The table with all that belongs to it.
+    /// Renders the table with aligned columns and no width limit.
     pub(crate) fn aligned(&self, wide: bool, color: bool) -> String {
         let shown: Vec<usize> =
             (0..self.columns.len()).filter(|at| wide || !self.columns[*at].wide).collect();
@@ -133,8 +132,7 @@ impl Table {
         self.with_columns(&shown, &widths, color)
     }
 
-    /// The same on a terminal of so many columns: what does not fit and can be spared is left out, and
-    /// words run on over several lines.
+    /// Renders the table to fit the given width, by dropping optional columns and wrapping text.
     fn fitted(&self, room: usize, color: bool) -> String {
         let mut shown: Vec<usize> =
             (0..self.columns.len()).filter(|at| !self.columns[*at].wide).collect();
@@ -157,7 +155,7 @@ impl Table {
         }
     }
 
-    /// How wide columns are that share so much room, if it is enough for them.
+    /// Returns the column widths that fit the available width, or `None` if the columns cannot fit.
     fn widths(&self, shown: &[usize], room: usize, for_words: usize) -> Option<Vec<usize>> {
         let mut widths: Vec<usize> = shown.iter().map(|at| self.least(*at, for_words)).collect();
         let taken = widths.iter().sum::<usize>() + GAP * widths.len().saturating_sub(1);
@@ -170,12 +168,12 @@ impl Table {
         Some(widths)
     }
 
-    /// The width of a column.
+    /// Returns the unwrapped width of a column.
     fn width(&self, at: usize) -> usize {
         self.texts(at).map(UnicodeWidthStr::width).max().unwrap_or(0)
     }
 
-    /// The width that a column needs if its words run on over several lines of `for_words`.
+    /// Returns the width that a column needs if its text is wrapped at `wrap_width`.
     fn least(&self, at: usize, for_words: usize) -> usize {
         let word = |text: &str| text.split(' ').map(UnicodeWidthStr::width).max().unwrap_or(0);
         let least = |text: &str| text.width().min(for_words.max(word(text)));
@@ -197,8 +195,8 @@ impl Table {
         text
     }
 
-    /// The table as tab-separated values: every column, titles in lower case and without what
-    /// is in brackets, which may be otherwise tomorrow.
+    /// Renders all columns as tab-separated values. Titles are lowercased, and their parenthesized
+    /// parts are removed because they can vary.
     pub(crate) fn tsv(&self) -> String {
         let titles: Vec<String> = self
             .columns
@@ -217,7 +215,7 @@ impl Table {
     }
 }
 
-/// A row, on as many lines as its longest cell takes.
+/// Renders a row, using as many lines as its tallest cell needs.
 fn lines<'a>(
     cells: impl Iterator<Item = (&'a str, &'a str)>,
     widths: &[usize],
@@ -246,7 +244,7 @@ fn lines<'a>(
     row
 }
 
-/// Text in lines no longer than `width`, broken between words.
+/// Wraps text at word boundaries into lines no longer than `width`.
 pub(crate) fn wrapped(text: &str, width: usize) -> Vec<&str> {
     let mut lines = Vec::new();
     let (mut begin, mut end) = (0, 0);
@@ -295,7 +293,7 @@ mod tests {
         );
         let least = "NODE  ZONE\nn1    a\n(2 more columns with -o wide)\n";
         assert_eq!(table.fitted(24, false), least);
-        assert_eq!(table.fitted(1, false), least, "what cannot be spared stays");
+        assert_eq!(table.fitted(1, false), least, "required columns must remain");
     }
 
     #[test]

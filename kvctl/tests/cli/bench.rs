@@ -1,9 +1,9 @@
-//! `bench`: what it asks for it counts, and what it writes it takes away.
+//! Tests that `bench` counts its requests and deletes the keys that it writes.
 
 use crate::stub::*;
 use serde_json::Value;
 
-/// Short, and the same each time but for the figures.
+/// Arguments for a short benchmark run.
 const QUICK: [&str; 10] =
     ["--keys", "50", "--clients", "4", "--size", "64B-1KiB", "--warm-up", "none", "--for", "300ms"];
 
@@ -46,7 +46,7 @@ fn every_mix_is_asked_checked_and_taken_away() {
         for wrong in ["lost", "damaged", "old_reads", "damaged_reads"] {
             assert_eq!(verified[wrong], "0", "{mix}: {found}");
         }
-        assert!(found["processors"]["us_per_request"].is_null(), "the node does not tell");
+        assert!(found["processors"]["us_per_request"].is_null(), "the stub node exports no CPU metric");
         assert_eq!(keys_left(&node), "mine\n", "{mix}");
     }
 }
@@ -67,9 +67,9 @@ fn keys_that_are_to_stay_stay_until_they_are_cleaned_away() {
     let output = run(&node.address, &[&["bench", "get", "--keep"][..], &QUICK].concat());
     exits(&output, 0);
     let said = text(&output.stderr);
-    assert!(said.contains("writes 50 keys of 64 B to 1.0 KiB below kvctl-bench/"), "{said}");
+    assert!(said.contains("writing 50 keys of 64 B to 1.0 KiB under kvctl-bench/"), "{said}");
     assert!(said.contains("to delete them: kvctl bench --clean"), "{said}");
-    assert!(text(&output.stdout).contains("\nWHAT  ANSWERED  RATE"), "{}", text(&output.stdout));
+    assert!(text(&output.stdout).contains("\nOPERATION  ANSWERED  RATE"), "{}", text(&output.stdout));
     assert_eq!(keys_left(&node).lines().count(), 51);
     let cleaned = run(&node.address, &["bench", "--clean"]);
     exits(&cleaned, 0);
@@ -116,6 +116,6 @@ fn what_there_is_no_room_for_is_refused_before_anything_is_written() {
     node.plans.lock().unwrap().node.stats = Some(stats);
     let output = run(&node.address, &["bench", "--keys", "3000"]);
     fails(&output, 8);
-    assert!(text(&output.stderr).contains("more than half of what is free on n1"));
+    assert!(text(&output.stderr).contains("more than half of the free disk space on n1"));
     assert_eq!(keys_left(&node), "");
 }

@@ -1,4 +1,4 @@
-//! Dumps and loads: what came out goes in again, whole and once.
+//! Tests that dumped data loads back completely and without duplicates.
 
 use crate::stub::*;
 use proto::v1::Mode;
@@ -45,7 +45,7 @@ fn a_dump_waits_for_all_replicas_and_says_so_if_it_has_to_do_without() {
         assert_eq!(text(&dump.stdout).lines().count(), 1);
     }
     let said = text(&away.stderr);
-    assert!(said.contains("error[INCOMPLETE]") && said.contains("missing: n3"), "{said}");
+    assert!(said.contains("error[INCOMPLETE]") && said.contains("unavailable nodes: n3"), "{said}");
 }
 
 #[test]
@@ -105,7 +105,7 @@ fn a_load_leaves_of_each_key_what_its_source_says_however_often_it_is_said() {
     }
     assert!(load(&dump, "replace").contains("2 unchanged"));
 
-    // Newer values: replaced, or kept beside.
+    // Newer values are either replaced or kept as siblings.
     exits(&run(at, &["put", "k", "new"]), 0);
     for _ in 0..2 {
         load(&dump, "sibling");
@@ -114,7 +114,7 @@ fn a_load_leaves_of_each_key_what_its_source_says_however_often_it_is_said() {
     load(&dump, "replace");
     assert_eq!(hashes(), before);
 
-    // Many lines of few keys, in parallel: the last of each counts.
+    // With many lines for a few keys loaded in parallel, the last line of each key wins.
     let line = |n: usize| format!("{{\"key\":\"n{}\",\"value\":\"{n}\"}}\n", n % 7);
     let lines: String = (0..500).map(line).collect();
     load(lines.as_bytes(), "replace");
@@ -148,14 +148,14 @@ fn a_column_without_a_name_is_not_what_an_unset_variable_means() {
     exits(&run(at, &["put", "7", "precious"]), 0);
     let path = folder.path().join("users.csv");
     let path = path.to_str().unwrap();
-    // As Excel saves it; the second row lacks the last separator.
+    // This is Excel's format, except that the second row omits the last separator.
     std::fs::write(path, "id;name;\r\n7;Ann;\r\n8;Bo\r\n").unwrap();
     for name in ["", " "] {
         for columns in [["--key", "id", "--value", name], ["--key", name, "--value", "name"]] {
             let refused = run(at, &[&["load", path][..], &columns].concat());
             fails(&refused, 2);
             let said = text(&refused.stderr);
-            assert!(said.contains("the name of a column is empty"), "{said}");
+            assert!(said.contains("empty column name"), "{said}");
         }
     }
     assert_eq!(text(&run(at, &["get", "7"]).stdout), "precious");
@@ -172,7 +172,7 @@ fn a_load_is_done_when_w_replicas_have_it() {
     }
     for _ in 0..2 {
         exits(&load(), 5);
-        assert_eq!(run(&node.address, &["get", "k"]).stdout, b"v", "on one replica");
+        assert_eq!(run(&node.address, &["get", "k"]).stdout, b"v", "the value must be on one replica");
     }
     let one = run_with_stdin(&node.address, &["load", "-", "--w", "1"], line);
     exits(&one, 0);
@@ -207,12 +207,12 @@ fn values_beside_a_line_that_cannot_be_read_replace_none() {
         }
     }
 
-    // Where nothing is lost by it they are stored.
+    // The values are stored if doing so loses nothing.
     let other = Node::start(2);
     let cut = format!("{}\n{half}", lines[0]);
     exits(&run_with_stdin(&other.address, &["load", "-"], cut.as_bytes()), 12);
     assert_eq!(run(&other.address, &["get", "b"]).stdout, b"v1");
-    // What is there already would have to go.
+    // An existing value would have to be replaced.
     exits(&run(&other.address, &["put", "b", "newer"]), 0);
     let load = run_with_stdin(&other.address, &["load", "-"], cut.as_bytes());
     exits(&load, 12);

@@ -1,9 +1,9 @@
-//! Concurrent values: found, made one, edited.
+//! Tests for listing, resolving and editing siblings.
 
 use crate::stub::*;
 use std::io::Read;
 
-/// A node whose key `k` has these values.
+/// Starts a node whose key `k` has these values.
 fn with(values: &[&str]) -> Node {
     let node = Node::start(1);
     for value in values {
@@ -33,8 +33,8 @@ fn keys_with_several_values_are_found() {
     assert_eq!(found["data"].as_array().unwrap().len(), 1);
     let first = &found["data"][0];
     assert_eq!((&first["key_b64"], &first["values"]), (&"aw==".into(), &2.into()));
-    assert!(text(&cut.stderr).contains("more than 1"));
-    // A part of the keyspace cannot be read there.
+    assert!(text(&cut.stderr).contains("truncated to 1 entries"));
+    // The stub cannot read this prefix from enough replicas.
     exits(&list(&["--prefix", "away/"]), 12);
 }
 
@@ -73,7 +73,7 @@ fn a_command_merges_the_values_or_leaves_them() {
 #[test]
 fn a_value_that_comes_while_others_are_merged_is_merged_too() {
     let node = with(&["1", "2"]);
-    // The command itself is who writes, the first time that it runs.
+    // The merge command itself writes the key the first time it runs.
     let home = tempfile::tempdir().unwrap();
     let program = env!("CARGO_BIN_EXE_kvctl");
     let once = home.path().join("once").display().to_string();
@@ -81,7 +81,7 @@ fn a_value_that_comes_while_others_are_merged_is_merged_too() {
         format!("mkdir {once} 2>/dev/null && {program} put k 3 --blind; sort -n | tr -d '\\n'");
     let resolve = ["resolve", "k", "--exec", &command];
     exits(&kvctl(home.path(), &node.address, &resolve).output().unwrap(), 0);
-    assert_eq!(value(&node), "312", "what was merged first, and what came");
+    assert_eq!(value(&node), "312", "the result must contain the first merge and the concurrent write");
 }
 
 #[test]
@@ -135,10 +135,10 @@ fn edit(node: &Node, editor: &str) -> String {
 #[test]
 fn what_is_saved_in_an_editor_takes_the_place_of_what_was_read() {
     let node = with(&["one line"]);
-    assert!(edit(&node, "true").contains("nothing was changed"));
+    assert!(edit(&node, "true").contains("the value is unchanged"));
     assert!(edit(&node, "sed -i s/one/two/").contains("exit 0"));
     assert_eq!(value(&node), "two line");
-    // Editors end the last line.
+    // Editors add a trailing newline.
     assert!(edit(&node, "printf 'three\\n' >").contains("exit 0"));
     assert_eq!(value(&node), "three");
     assert!(edit(&node, "false").contains("EDITOR_FAILED"));
@@ -149,8 +149,8 @@ fn what_is_saved_in_an_editor_takes_the_place_of_what_was_read() {
 fn several_values_are_made_one_in_an_editor() {
     let node = with(&["one", "two"]);
     let said = edit(&node, "sed -i s/one/1/");
-    assert!(said.contains("exit 4") && said.contains("what you saved is in "), "{said}");
-    let kept = said.split("what you saved is in ").nth(1).unwrap().lines().next().unwrap();
+    assert!(said.contains("exit 4") && said.contains("your edits are saved in "), "{said}");
+    let kept = said.split("your edits are saved in ").nth(1).unwrap().lines().next().unwrap();
     let kept = std::path::Path::new(kept.trim());
     assert!(std::fs::read_to_string(kept).unwrap().contains("\n1\n"));
     std::fs::remove_dir_all(kept.parent().unwrap()).unwrap();

@@ -1,4 +1,5 @@
-//! Which node is asked: the bad, the silent and the lost hide no good one.
+//! Tests for endpoint selection and failover. Bad or unresponsive endpoints must not hide a working
+//! one.
 
 use crate::stub::*;
 use proto::v1::ErrorCode;
@@ -8,7 +9,7 @@ use std::time::{Duration, Instant};
 fn a_member_seen_once_stands_in_for_a_dead_seed() {
     let (node, home) = (Node::start(1), tempfile::tempdir().unwrap());
     let both = format!("{},{}", nowhere(), node.address);
-    // Endpoints as a set name the cache: found through the second, kept for both.
+    // The cache is keyed by the set of endpoints, so one entry covers both.
     exits(&kvctl(home.path(), &both, &["exists", "k"]).output().unwrap(), 3);
     let seeds = home.path().join(".local/state/kvctl/seeds");
     let kept: Vec<_> = std::fs::read_dir(&seeds).unwrap().map(Result::unwrap).collect();
@@ -16,7 +17,7 @@ fn a_member_seen_once_stands_in_for_a_dead_seed() {
     let text = std::fs::read_to_string(kept[0].path()).unwrap();
     assert!(text.contains(&node.address), "{text}");
 
-    // An address that has passed to another cluster since is refused, whatever was asked.
+    // A cached address that now belongs to another cluster is rejected.
     let (dead, other) = (node.address.clone(), Node::start(2));
     exits(&kvctl(home.path(), &dead, &["exists", "k"]).output().unwrap(), 3);
     for entry in std::fs::read_dir(&seeds).unwrap().map(Result::unwrap) {
@@ -28,7 +29,7 @@ fn a_member_seen_once_stands_in_for_a_dead_seed() {
     fails(&refused, 8);
     assert!(self::text(&refused.stderr).starts_with("error[CLUSTER_MISMATCH]"));
 
-    // One of the same cluster is taken.
+    // A cached address of the same cluster is accepted.
     let successor = Node::start(1);
     for entry in std::fs::read_dir(&seeds).unwrap().map(Result::unwrap) {
         let text = std::fs::read_to_string(entry.path()).unwrap();
@@ -38,15 +39,15 @@ fn a_member_seen_once_stands_in_for_a_dead_seed() {
     assert_eq!(run(&successor.address, &["get", "k"]).stdout, b"v");
 }
 
-/// Addresses where no request is served, each in its way, and how that is called.
+/// Returns addresses that fail in different ways, each with its expected error text.
 fn bad_endpoints(blank: &Node, draining: &Node) -> [(String, &'static str); 6] {
     [
         (nowhere().to_owned(), "Connection refused"),
         (blank.address.clone(), "has no cluster yet"),
-        (draining.address.clone(), "takes no requests now"),
-        (says(b""), "did not answer within "),
-        (says(b"\x15\x03\x03\0\x02\x02\x46"), "speaks TLS"),
-        (says(b"HTTP/1.1 400 Bad Request\r\n\r\n"), "is no kvd"),
+        (draining.address.clone(), "is not accepting requests"),
+        (says(b""), "did not respond within "),
+        (says(b"\x15\x03\x03\0\x02\x02\x46"), "requires TLS"),
+        (says(b"HTTP/1.1 400 Bad Request\r\n\r\n"), "is not a kvd node"),
     ]
 }
 
@@ -59,7 +60,7 @@ fn a_bad_endpoint_hides_no_good_one_and_costs_little() {
     let all = bad.join(",");
     for bad in bad.iter().chain([&all]) {
         let both = format!("{bad},{}", good.address);
-        // Whoever waited for a bad one would wait for as long as this, however fast the machine is.
+        // Waiting for a bad endpoint would take this long on any machine.
         let patience = Duration::from_secs(300);
         let patient = |args: &[&str]| {
             let start = Instant::now();
@@ -74,7 +75,8 @@ fn a_bad_endpoint_hides_no_good_one_and_costs_little() {
         patient(&["put", "other", "v", "--blind"]);
     }
 
-    // Nor does a node of another cluster, where the profile says which is meant.
+    // If the profile specifies a cluster ID, a node of another cluster does not hide a good one
+    // either.
     let home = tempfile::tempdir().unwrap();
     let folder = home.path().join(".config/kvctl");
     std::fs::create_dir_all(&folder).unwrap();
@@ -86,7 +88,7 @@ fn a_bad_endpoint_hides_no_good_one_and_costs_little() {
     fails(&refused, 8);
     let said = text(&refused.stderr);
     assert!(said.starts_with("error[CLUSTER_MISMATCH]"), "{said}");
-    let why = format!("{} is of cluster 0202", other.address);
+    let why = format!("{} belongs to cluster 0202", other.address);
     assert!(said.contains(&why) && said.contains("Connection refused"), "{said}");
 }
 
@@ -101,7 +103,8 @@ fn when_no_endpoint_serves_each_is_named_with_its_reason() {
         }
     };
     let mut addresses: Vec<&str> = bad.iter().map(|(address, _)| address.as_str()).collect();
-    // Whichever is asked last: one that drains was of use a moment ago, and will be again.
+    // In either order, the draining node's error is reported, because that node will be available
+    // again.
     let one_order = addresses.join(",");
     addresses.swap(1, 2);
     // Each command waits for the silent endpoint, so they run concurrently.
@@ -182,7 +185,7 @@ fn a_port_where_nothing_is_said_is_no_node_and_nothing_is_sent() {
     fails(&put, 6);
     let error = &json(&put.stderr)["error"];
     assert!(error["outcome"].is_null(), "{error}");
-    assert!(error["why"].as_str().unwrap().contains("did not answer"), "{error}");
+    assert!(error["why"].as_str().unwrap().contains("did not respond"), "{error}");
 }
 
 #[test]
@@ -204,7 +207,8 @@ fn a_change_of_a_protected_profile_has_to_name_it() {
     assert!(node.plans.lock().unwrap().applied.is_empty());
     exits(&run(&[&set[..], &["--confirm", "live"]].concat()), 0);
     exits(&run(&[&set[..], &["--yes", "--profile", "test"]].concat()), 0);
-    // What loads a cluster, or changes it at once, is asked about there alone.
+    // Commands that load the cluster or change it immediately need confirmation only in a protected
+    // profile.
     for args in [&["keyspaces", "create", "b"][..], &["load", "-"], &["bench"]] {
         fails(&run(args), 9);
     }

@@ -1,7 +1,8 @@
-//! `kvctl` as scripts see it: exit codes, stdout, stderr. What needs a cluster runs against one
-//! node in this process that keeps values in memory and tells siblings apart by a counter.
+//! Tests `kvctl` as scripts see it: exit codes, stdout and stderr. Commands that need a cluster run
+//! against an in-process stub node that keeps values in memory and distinguishes siblings with a
+//! counter.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on says where")]
+#![allow(clippy::unwrap_used, reason = "a panic in a test reports its location")]
 
 mod bench;
 mod bulk;
@@ -113,7 +114,7 @@ fn a_shell_is_told_what_may_follow_and_which_names_there_are() {
     let (node, home) = (Node::start(1), tempfile::tempdir().unwrap());
     let config = home.path().join("config.toml");
     std::fs::write(&config, "[profiles.live]\n[profiles.test]\n").unwrap();
-    // As the script for bash asks: the last word is to be completed.
+    // Invoke kvctl like the bash script does, completing the last word.
     let completed = |endpoint: &str, line: &str| {
         let words: Vec<&str> = ["--"].into_iter().chain(line.split(' ')).collect();
         let mut command = kvctl(home.path(), endpoint, &words);
@@ -131,10 +132,10 @@ fn a_shell_is_told_what_may_follow_and_which_names_there_are() {
     assert_eq!(completed(at, "kvctl keyspaces show d"), "default");
     assert_eq!(completed(at, "kvctl get -k d"), "default");
     assert_eq!(completed(at, "kvctl --profile l"), "live");
-    assert_eq!(completed(nowhere(), "kvctl nodes show n"), "", "silent where nobody answers");
+    assert_eq!(completed(nowhere(), "kvctl nodes show n"), "", "an unreachable cluster must yield no completions");
     let elsewhere = format!("kvctl --endpoint {at} nodes show n");
     assert_eq!(completed(nowhere(), &elsewhere), "n1");
-    assert_eq!(completed(at, "kvctl get u"), "", "never keys");
+    assert_eq!(completed(at, "kvctl get u"), "", "keys must never be completed");
 }
 
 #[test]
@@ -213,7 +214,8 @@ fn files_that_are_written_stay_what_they_are() {
         assert!(written == "value" || written.starts_with("kvc1."), "{written}");
     }
 
-    // What /dev/stdout is, under another name. Where standard output is a file, it goes on.
+    // This link is equivalent to /dev/stdout. If stdout is a file, output continues at its current
+    // position.
     symlink("/proc/self/fd/1", file("stdout")).unwrap();
     let script = format!(
         "echo head; {} get k --out {}; echo; echo tail",
@@ -271,7 +273,7 @@ fn a_format_that_was_typed_is_served_or_refused() {
             exits(&output, 0);
             let shown = text(&output.stdout);
             match format {
-                // Of a dump each line is an object.
+                // Each line of a dump is a separate object.
                 "json" if args == ["dump"] => {}
                 "json" => assert!(shown.is_empty() || json(&output.stdout).is_object()),
                 "jsonl" => shown.lines().for_each(|line| drop(json(line.as_bytes()))),
@@ -279,7 +281,7 @@ fn a_format_that_was_typed_is_served_or_refused() {
                 _ => {}
             }
         }
-        // What is only preferred is no reason to refuse.
+        // An unsupported default format is not an error.
         let mut preferring = kvctl(home.path(), at, args);
         exits(&preferring.env("KVCTL_OUTPUT", "name").output().unwrap(), 0);
     }
@@ -303,7 +305,7 @@ fn a_disk_without_room_leaves_what_was_there() {
     exits(&run(&node.address, &["put", "k", "--value-file", value.to_str().unwrap()]), 0);
     std::fs::write(file("precious"), "precious").unwrap();
     symlink("precious", file("link")).unwrap();
-    // No file may become longer than this, which is told as a full disk is.
+    // The file size limit simulates a full disk.
     let script = format!(
         "trap '' XFSZ; ulimit -f 8; exec {} get k --out {}",
         env!("CARGO_BIN_EXE_kvctl"),

@@ -1,5 +1,5 @@
-//! Commands that change the cluster, as scripts see them: nothing is changed unasked, what is
-//! applied is what was shown, and every wait ends with a code of its own.
+//! Tests for commands that change the cluster. Nothing changes without confirmation, the applied
+//! plan is the one that was shown, and each way a wait can end has its own exit code.
 
 use crate::stub::*;
 use proto::v1::change::Change as Wanted;
@@ -7,7 +7,7 @@ use proto::v1::*;
 use std::process::Output;
 use std::time::{Duration, Instant};
 
-/// Every command that makes a plan.
+/// Every command that creates a plan.
 const CHANGES: [&[&str]; 9] = [
     &["nodes", "add", "n2=h:1", "--zone", "b"],
     &["nodes", "remove", "n1"],
@@ -152,7 +152,7 @@ n1    100.0% → 50.0%  4 → 3   1.0 GiB     ?
     exits(&nothing, 0);
     assert_eq!(
         text(&nothing.stdout),
-        "nothing to change: cluster fake on ring 1 is already as wanted\n"
+        "nothing to change: cluster fake on ring 1 is already in the requested state\n"
     );
     assert!(node.plans.lock().unwrap().applied.is_empty());
 }
@@ -166,9 +166,9 @@ fn a_stale_plan_exits_4_and_says_what_differs() {
     let expected = "\
 error[PLAN_STALE]: the ring has changed since the plan was made
   ring: was 1; now 2
-  n1: was 50.0% of all, 3 copies; now 50.0% of all, 4 copies
+  n1: was 50.0% share, 3 copies; now 50.0% share, 4 copies
   state  nothing was changed
-  help   look at what differs, and plan again
+  help   review the differences and create a new plan
 ";
     assert_eq!(stderr(&stale), expected);
     let stale = run(&node.address, &["rebalance", "--yes", "-o", "json"]);
@@ -213,7 +213,7 @@ fn a_command_said_again_under_its_name_attaches_to_the_same_operation() {
     let again = run(&node.address, &args);
     exits(&again, 0);
     assert_eq!(json(&again.stdout)["data"]["op"], "op-00000001");
-    assert_eq!(node.plans.lock().unwrap().made.len(), made, "no plan is made anew");
+    assert_eq!(node.plans.lock().unwrap().made.len(), made, "no new plan may be created");
     assert_eq!(node.plans.lock().unwrap().applied.len(), 1);
     fails(&run(&node.address, &["rebalance", "--op-id", "a b"]), 2);
 }
@@ -241,12 +241,12 @@ fn who_does_not_wait_gets_the_id_and_may_wait_later() {
 fn a_wait_that_is_too_long_exits_7_and_one_that_stalls_lists_why() {
     let node = Node::start(1);
     node.plans.lock().unwrap().stuck = true;
-    // Enough for the plan and its start, which it covers too.
+    // The timeout also covers planning and starting the operation, so allow time for both.
     let late = run(&node.address, &["rebalance", "--yes", "--timeout", "3s"]);
     fails(&late, 7);
     let said = stderr(&late);
-    assert!(said.contains("error[WAIT_TIMED_OUT]: op-00000001 is not done after 3s\n"), "{said}");
-    assert!(said.contains("  state  the operation goes on in the cluster\n"), "{said}");
+    assert!(said.contains("error[WAIT_TIMED_OUT]: op-00000001 did not finish within 3s\n"), "{said}");
+    assert!(said.contains("  state  the operation continues in the cluster\n"), "{said}");
     let next = "  try    kvctl ops wait op-00000001\n  try    kvctl ops show op-00000001\n";
     assert!(said.contains(next), "{said}");
 
@@ -282,7 +282,7 @@ fn progress_off_a_terminal_is_a_dated_line() {
     exits(&waited, 0);
     let said = stderr(&waited);
     assert!(said.starts_with(
-        "op-00000001 is under way; to wait for it elsewhere: kvctl ops wait op-00000001\n"
+        "op-00000001 is in progress; to wait for it from elsewhere: kvctl ops wait op-00000001\n"
     ));
     let line = said.lines().nth(1).unwrap();
     assert!(line.contains("Z op-00000001 ") && line.ends_with(" stuck=1"), "{said}");
@@ -295,11 +295,11 @@ fn a_signal_detaches_and_says_how_to_come_back() {
     node.plans.lock().unwrap().stuck = true;
     let home = tempfile::tempdir().unwrap();
     let mut going = Going::start(kvctl(home.path(), &node.address, &["rebalance", "--yes"]));
-    going.says("op-00000001 is under way");
+    going.says("op-00000001 is in progress");
     going.signal(rustix::process::Signal::INT);
     let output = going.ended();
     fails(&output, 130);
-    let expected = "op-00000001 goes on; to wait for it again: kvctl ops wait op-00000001\n";
+    let expected = "op-00000001 is still running; to wait for it again: kvctl ops wait op-00000001\n";
     assert!(stderr(&output).ends_with(expected), "{}", stderr(&output));
 }
 
@@ -317,11 +317,11 @@ fn a_wait_outlives_the_node_it_began_with() {
     exits(&run(&alone.address, &["rebalance", "--yes", "--no-wait"]), 0);
     let args = ["ops", "wait", "op-00000001", "--connect-timeout", "2s"];
     let mut going = Going::start(kvctl(home.path(), &alone.address, &args));
-    going.says("op-00000001 is under way");
+    going.says("op-00000001 is in progress");
     drop(alone);
     let lost = going.ended();
     fails(&lost, 6);
-    assert!(stderr(&lost).contains("  state  the operation goes on in the cluster\n"));
+    assert!(stderr(&lost).contains("  state  the operation continues in the cluster\n"));
 }
 
 #[test]
@@ -335,7 +335,7 @@ fn a_wait_through_the_node_that_is_removed_ends_through_another() {
     let home = tempfile::tempdir().unwrap();
     let args = ["ops", "wait", "op-00000001"];
     let mut going = Going::start(kvctl(home.path(), &both, &args));
-    going.says("op-00000001 is under way");
+    going.says("op-00000001 is in progress");
     leaving.plans.lock().unwrap().removed = true;
     stays.plans.lock().unwrap().stuck = false;
     exits(&going.ended(), 0);
@@ -405,7 +405,8 @@ fn a_plan_is_a_file_that_is_shown_applied_and_discarded() {
     let applied = node.plans.lock().unwrap().applied[0].clone();
     assert_eq!((applied.digest, applied.changes.len()), (vec![1; 16].into(), 1));
 
-    // One more change joins those of the file; the cluster has moved on since the file was made.
+    // Combine another change with the saved plan. The cluster has changed since the file was
+    // created.
     let both = ["quorum", "set", "--w", "1", "--from", &plan, "--dry-run"];
     exits(&run(&node.address, &both), 0);
     assert!(matches!(&changes(&node)[..], [Wanted::Add(_), Wanted::SetKeyspace(_)]));
@@ -419,7 +420,7 @@ fn a_plan_is_a_file_that_is_shown_applied_and_discarded() {
         fails(&run(&node.address, &["plan", verb, &plan]), 3);
     }
     fails(&run(nowhere(), &["plan", "discard", &topology]), 2);
-    assert!(std::fs::exists(&topology).unwrap(), "only a plan is discarded");
+    assert!(std::fs::exists(&topology).unwrap(), "only plan files may be deleted");
 
     let undo = run(&node.address, &["plan", "create", "--undo", "op-00000001", "-o", "json"]);
     exits(&undo, 0);
@@ -435,13 +436,13 @@ fn a_declared_topology_differs_or_not() {
     let same = run(&node.address, &["plan", "diff", "-f", file, "--exit-code"]);
     exits(&same, 0);
     assert!(same.stdout.is_empty());
-    assert_eq!(stderr(&same), "cluster fake is as declared\n");
+    assert_eq!(stderr(&same), "cluster fake matches the topology file\n");
     let nothing = run(&node.address, &["plan", "create", "-f", file]);
     exits(&nothing, 0);
     assert!(text(&nothing.stdout).starts_with("nothing to change"));
     let nameless = run(&node.address, &["plan", "create", "-f", file, "-o", "name"]);
     exits(&nameless, 0);
-    assert!(nameless.stdout.is_empty(), "there is no plan to name");
+    assert!(nameless.stdout.is_empty(), "an empty plan has no name");
 
     std::fs::write(&path, "[[keyspaces]]\nname = \"default\"\nw = 2\n").unwrap();
     let other = run(&node.address, &["plan", "diff", "-f", file, "--exit-code"]);
@@ -465,7 +466,7 @@ fn a_node_is_drained_and_waited_for() {
         (&answer["schema"], &answer["data"]["requests"]),
         (&"kvctl.nodes.drain/v1".into(), &0.into())
     );
-    assert_eq!(node.plans.lock().unwrap().drained.len(), 3, "asked until nothing was under way");
+    assert_eq!(node.plans.lock().unwrap().drained.len(), 3, "the drain must poll until no requests are in flight");
     node.plans.lock().unwrap().requests = 1_000_000;
     let args = ["nodes", "drain", "n1", "--wait", "--yes", "--timeout", "300ms"];
     fails(&run(&node.address, &args), 7);
@@ -479,7 +480,7 @@ fn a_node_is_drained_and_waited_for() {
     let args = ["nodes", "wait", "n1", "--for", "in-sync", "--timeout", "300ms"];
     let late = run(&node.address, &args);
     fails(&late, 7);
-    assert!(stderr(&late).contains("  why    may lack writes\n"), "{}", stderr(&late));
+    assert!(stderr(&late).contains("  why    may be missing writes\n"), "{}", stderr(&late));
     let member = Membership::Joining as i32;
     node.plans.lock().unwrap().node = NodeView {
         membership: member,
@@ -504,9 +505,9 @@ fn check_exits_0_or_11_and_gives_each_rule_its_reason() {
     exits(&margin, 11);
     let expected = "\
 RULE       OK   REASON
-no-ops     yes  no operation is under way
-margin>=0  no   default #2 is 1 short of what R and W need
-lag<10s    no   n1 may lack writes
+no-ops     yes  no operation is in progress
+margin>=0  no   default #2 has 1 too few live replicas for R and W
+lag<10s    no   n1 may be missing writes
 ";
     assert_eq!(text(&margin.stdout), expected);
     node.plans.lock().unwrap().margin = Some(1);
@@ -514,7 +515,7 @@ lag<10s    no   n1 may lack writes
     let two = check("margin>=2");
     exits(&two, 11);
     assert!(text(&two.stdout).contains("default #3 has a margin of 1"), "{}", text(&two.stdout));
-    // The answer is the exit code, also where the reasons cannot be written.
+    // The exit code reports the result even if the reasons cannot be written.
     for (require, code) in [("healthy", 0), ("margin>=2", 11)] {
         let home = tempfile::tempdir().unwrap();
         let full = std::fs::File::options().write(true).open("/dev/full").unwrap();
@@ -558,8 +559,8 @@ fn check_waits_until_it_is_so_or_the_time_is_up() {
     let going = Going::start(kvctl(home.path(), &node.address, &args));
     let deadline = Instant::now() + Duration::from_secs(20);
     while asked() == before {
-        assert!(Instant::now() < deadline, "it does not ask");
-        std::thread::sleep(Duration::from_millis(10)); // between two looks
+        assert!(Instant::now() < deadline, "timed out waiting for the safety request");
+        std::thread::sleep(Duration::from_millis(10)); // polling interval
     }
     node.plans.lock().unwrap().safe = true;
     exits(&going.ended(), 0);
@@ -609,7 +610,7 @@ fn little_is_rebalanced_only_beyond_the_threshold() {
     let done = run(&node.address, &["rebalance", "--threshold", "5%"]);
     exits(&done, 0);
     assert!(
-        stderr(&done).contains("further from its fair share than n1: 4.0%"),
+        stderr(&done).contains("n1 has the largest deviation from its fair share: 4.0%"),
         "{}",
         stderr(&done)
     );

@@ -1,4 +1,5 @@
-//! Values: what is put is what is got, siblings are told apart, and none is made up.
+//! Tests that values round-trip unchanged, that siblings stay distinct, and that no value is
+//! invented.
 
 use crate::stub::*;
 
@@ -97,12 +98,12 @@ fn read_change_write_replaces_only_what_was_read() {
     exits(&run(at, &["put", "k", "2", "--context", &from_file]), 0);
     assert_eq!(run(at, &["get", "k"]).stdout, b"2");
 
-    // The context is of the time before "2", so "3" does not replace it.
+    // The context predates "2", so "3" does not replace that value.
     let put = run(at, &["put", "k", "3", "--context", &from_file]);
     exits(&put, 0);
     assert_eq!(text(&put.stderr), "note: k now has 2 concurrent values\n");
     fails(&run(at, &["get", "k", "--out", &value]), 4);
-    assert_eq!(std::fs::read(&value).unwrap(), b"1", "a failed get leaves the file");
+    assert_eq!(std::fs::read(&value).unwrap(), b"1", "a failed get must leave the file unchanged");
 }
 
 #[test]
@@ -145,7 +146,7 @@ fn a_value_that_nobody_gave_is_not_an_empty_one() {
     let (node, home) = (Node::start(1), tempfile::tempdir().unwrap());
     let at = node.address.as_str();
     exits(&run(at, &["put", "mode", "strict"]), 0);
-    // The tests' own standard input is the null device, as in cron and CI.
+    // The test's stdin is the null device, as in cron and CI.
     for option in ["-q", "-v", "--yes"] {
         fails(&run(at, &["put", "mode", option]), 2);
     }
@@ -166,7 +167,7 @@ fn a_value_that_nobody_gave_is_not_an_empty_one() {
         assert_eq!(text(&run(at, &["get", key]).stdout), value);
     }
 
-    // A file, a pipe, and whatever is asked for are values, even if they are empty.
+    // A file, a pipe and explicitly requested stdin are valid values even if they are empty.
     for (args, expected) in [(&["put", "k"][..], "a 1\nmode\nb 2\n"), (&["put", "k", ""], "")] {
         let mut put = kvctl(home.path(), at, args);
         exits(&put.stdin(std::fs::File::open(&list).unwrap()).output().unwrap(), 0);

@@ -1,4 +1,4 @@
-//! What is shown of the cluster.
+//! Tests for the commands that display cluster state.
 
 use crate::stub::*;
 
@@ -6,7 +6,7 @@ use crate::stub::*;
 fn repair_tells_when_nodes_last_had_all_the_same_and_never_makes_a_time_up() {
     let node = Node::start(1);
     let all = run(&node.address, &["repair", "status", "-o", "json"]);
-    assert_eq!(all.status.code(), Some(11), "n3 cannot be compared with");
+    assert_eq!(all.status.code(), Some(11), "the comparison with n3 must fail");
     let pairs = &json(&all.stdout)["data"][0]["pairs"];
     assert_eq!(pairs[0]["matched_at"], "1970-01-01T00:00:00.005Z");
     assert_eq!(pairs[1]["matched_at"], serde_json::Value::Null);
@@ -35,7 +35,7 @@ fn status_and_nodes_come_from_one_view() {
     let list = json(&run(&node.address, &["nodes", "list", "-o", "json"]).stdout);
     assert_eq!(list["schema"], "kvctl.nodes.list/v1");
     assert_eq!((&list["viewpoint"], &list["ring"]), (&"n1".into(), &"1".into()));
-    assert!(list["data"][0]["stats"].is_null(), "never heard is not zero");
+    assert!(list["data"][0]["stats"].is_null(), "unreported statistics must be null");
     fails(&run(&node.address, &["nodes", "show", "n9"]), 3);
     let version = json(&run(&node.address, &["version", "-o", "json"]).stdout);
     assert_eq!(version["data"]["kvd"], "0.0.0-fake");
@@ -62,10 +62,10 @@ fn nodes_are_listed_as_people_count_them() {
     assert!(names.eq(["n1", "n2", "n10", "n11"]));
 }
 
-/// The next line that a command prints.
+/// Reads the next line of a command's output.
 fn line(stdout: &mut impl std::io::BufRead) -> String {
     let mut line = String::new();
-    assert!(stdout.read_line(&mut line).unwrap() > 0, "it has ended");
+    assert!(stdout.read_line(&mut line).unwrap() > 0, "the command exited early");
     line
 }
 
@@ -84,10 +84,10 @@ fn who_watches_the_status_hears_what_changes() {
     assert_eq!(json(line(&mut told).as_bytes())["schema"], "kvctl.status/v1");
     let other = proto::v1::NodeView { name: "n2".into(), state: 1, ..Default::default() };
     node.plans.lock().unwrap().others = vec![other];
-    assert!(line(&mut said).ends_with("Z  n2 is new: up\n"));
+    assert!(line(&mut said).ends_with("Z  n2 was added: up\n"));
     assert_eq!(json(line(&mut told).as_bytes())["data"]["nodes"][1]["name"], "n2");
     drop(node);
-    assert_eq!(lines.wait().unwrap().code(), Some(6), "nobody is left to ask");
+    assert_eq!(lines.wait().unwrap().code(), Some(6), "no node is reachable any more");
     assert_eq!(documents.wait().unwrap().code(), Some(6));
     fails(&run(nowhere(), &["status", "--watch", "-o", "json"]), 2);
 }
@@ -116,7 +116,7 @@ fn events_are_told_once_with_who_saw_them() {
     assert_eq!(json(line(&mut stdout).as_bytes())["nodes"], serde_json::json!(["n2", "n10"]));
     let both = vec![event(1, "n3 down"), event(2, "n3 up")];
     node.plans.lock().unwrap().events = vec![seen_by("n2", both)];
-    assert_eq!(json(line(&mut stdout).as_bytes())["text"], "n3 up", "the first was told");
+    assert_eq!(json(line(&mut stdout).as_bytes())["text"], "n3 up", "the first event must not be repeated");
     child.kill().unwrap();
     child.wait().unwrap();
 

@@ -81,7 +81,7 @@ fn node(node: &NodeView) -> String {
     let stats = node.stats.as_ref().filter(|_| node.state() == NodeState::Up);
     let membership = membership_name(node.membership());
     let more = [
-        (stats.is_some_and(|stats| stats.lost_data), "resyncing"),
+        (stats.is_some_and(|stats| stats.lost_data), "syncing"),
         (membership != MEMBER, membership),
         (node.draining, "draining"),
         (stats.is_some_and(|stats| stats.disk_full), "disk full"),

@@ -161,8 +161,8 @@ mod tests {
         assert_eq!((told[0].name(), told[0].share_ratio, told[0].limits), ("ann/", 0.71, true));
         assert_eq!(told[0].requests_per_second, 714.0);
         assert_eq!(not_heard(&node("", Some(hot.clone()))), None);
-        assert!(hottest(&node("gave no answer", Some(hot.clone()))).is_empty());
-        assert_eq!(not_heard(&node("gave no answer", Some(hot))).unwrap(), "n2: gave no answer");
+        assert!(hottest(&node("did not respond", Some(hot.clone()))).is_empty());
+        assert_eq!(not_heard(&node("did not respond", Some(hot))).unwrap(), "n2: did not respond");
         assert!(not_heard(&node("", None)).unwrap().contains("earlier release"));
     }
 }

@@ -264,7 +264,7 @@ pub(crate) fn membership_name(membership: Membership) -> &'static str {
 /// Formats a node's state with its symbol, its read quorum eligibility and any membership change.
 pub(crate) fn node_state_cell(settings: &Settings, node: &NodeView) -> Cell {
     let mut cell = match lost_data(node) {
-        Some(true) if node.state() == NodeState::Up => Cell::toned("up, resyncing", Tone::Warning),
+        Some(true) if node.state() == NodeState::Up => Cell::toned("up, syncing", Tone::Warning),
         _ => state_cell(settings, node.state()),
     };
     if membership_name(node.membership()) != MEMBER {
@@ -731,7 +731,7 @@ mod tests {
         let hints = vec![proto::v1::HintTotal { keys: 3, bytes: 500, ..Default::default() }];
         seen.stats = Some(NodeStats { hints, lost_data: true, ..Default::default() });
         let row = table(&settings(), 200_000, std::slice::from_ref(&seen)).tsv();
-        assert!(row.contains("n1\ta\tup, resyncing\t50.0%\t50.0%\t0%\t3m12s\t2m40s\t"), "{row}");
+        assert!(row.contains("n1\ta\tup, syncing\t50.0%\t50.0%\t0%\t3m12s\t2m40s\t"), "{row}");
         let json = serde_json::to_value(Node::of(&seen, 200_000)).unwrap();
         assert_eq!((&json["lag_ms"], &json["lag_known"]), (&192_000.into(), &true.into()));
         assert_eq!((&json["checked_ms"], &json["lost_data"]), (&160_000.into(), &true.into()));

@@ -73,7 +73,7 @@ fn opinion(view: &ClusterView, name: &str) -> Opinion {
 
 fn table(settings: &Settings, view: &ClusterView, opinions: &[Opinion]) -> Table {
     let titles =
-        ["NODE", "STATE", "RING", "LAYOUT", "SEES UP", "SUSPECT", "DOWN", "UNKNOWN", "NO LINK TO"];
+        ["NODE", "STATE", "RING", "LAYOUT", "SAYS UP", "SUSPECT", "DOWN", "UNKNOWN", "NO LINK TO"];
     let mut table = Table::new(&titles).sparing(&["LAYOUT", "UNKNOWN"]);
     let agreed = view.layout.as_ref().map(|layout| hex(&layout.id));
     for (node, said) in view.nodes.iter().zip(opinions) {

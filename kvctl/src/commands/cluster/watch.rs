@@ -47,7 +47,7 @@ pub(crate) async fn status(
             Some(view) => report(settings, connection, before.as_ref(), view).await?,
             None if is_drawn => {
                 let (age, why) = (duration::format(seen.elapsed()), poller.unanswered());
-                let late = format!("STALE {age}, no answer: {}\n", printable(why));
+                let late = format!("STALE {age}, no response: {}\n", printable(why));
                 draw(&mut screen, &(late + &drawn))?;
             }
             None => {}
@@ -57,7 +57,7 @@ pub(crate) async fn status(
     }
 }
 
-/// A picture for a terminal as wide as it is now.
+/// Renders the status for the terminal's current width.
 async fn frame(
     settings: &Settings,
     connection: &Connection,
@@ -79,7 +79,7 @@ fn size() -> (usize, usize) {
     size.map_or((80, 24), |(Width(columns), Height(height))| (columns.into(), height.into()))
 }
 
-/// How it is, and from then on what has changed.
+/// Prints the initial health summary, and afterwards only the changes.
 async fn report(
     settings: &Settings,
     connection: &Connection,

@@ -16,14 +16,14 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// The answer where there was nothing to delete.
+/// The JSON output of a delete that found no value.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct Nothing {
     schema: &'static str,
     key: String,
     key_b64: String,
     keyspace: String,
-    /// Always false.
+    /// Whether the key existed, which is always false here.
     existed: bool,
 }
 
@@ -38,7 +38,7 @@ pub(crate) async fn run(
         None => given_context(&args.causality)?,
     };
     if keys.len() > 1 && (args.causality.context.is_some() || args.if_context.is_some()) {
-        return Err(Failure::usage("a context is for one key"));
+        return Err(Failure::usage("a context can only be used with a single key"));
     }
     if let [key] = keys.as_slice() {
         one(settings, connection, &args, key, given).await?;
@@ -55,8 +55,8 @@ pub(crate) async fn run(
     Ok(Exit::of_many(done, &failed))
 }
 
-/// In a linearizable keyspace the context that is read first acts as a condition. The user asked for none,
-/// so a concurrent write causes another attempt.
+/// Deletes one key. In a linearizable keyspace, the context that is read first acts as a condition.
+/// The user did not ask for a condition, so a concurrent write causes a retry.
 async fn one(
     settings: &Settings,
     connection: &Connection,
@@ -88,7 +88,8 @@ async fn attempt(
             return Err(not_found(settings, key));
         }
         if given.is_none() {
-            // One replica that has nothing proves nothing: the others may have a value.
+            // An empty result from one replica is inconclusive, because other replicas may have a
+            // value.
             if found.reply.siblings.is_empty() && found.by_quorum {
                 return nothing_to_delete(settings, key);
             }
@@ -110,7 +111,7 @@ async fn attempt(
     report(settings, "kvctl.delete/v1", key, reply)
 }
 
-/// Sends one delete. Every try of it carries the same request id.
+/// Sends one delete. All retries carry the same request ID.
 pub(crate) async fn send(
     settings: &Settings,
     connection: &Connection,

@@ -17,7 +17,7 @@ use proto::v1::Sibling;
 use std::path::Path;
 use tokio::process::Command;
 
-/// How lines begin that stand between several values.
+/// Prefix of the marker lines that separate siblings.
 const MARK: &str = "<<<<<<< kvctl: value ";
 
 pub(crate) async fn run(
@@ -28,7 +28,7 @@ pub(crate) async fn run(
     let key = key::one(args.key)?;
     let typed = key::typed(&key);
     if settings.unattended {
-        let what = "an editor needs somebody at a terminal";
+        let what = "editing requires an interactive terminal";
         return Err(Failure::new(Exit::Unconfirmed, "NO_TERMINAL", what).advice(format!(
             "kvctl get {typed} --context-out FILE\nkvctl put {typed} VALUE --context @FILE"
         )));
@@ -42,13 +42,13 @@ pub(crate) async fn run(
     let before = shown(&found.siblings);
     let folder = tempfile::Builder::new().prefix("kvctl-edit-").tempdir();
     let folder = folder.map_err(|error| Failure::file(&std::env::temp_dir(), &error))?;
-    // An editor knows by the name what it is.
+    // Name the file after the key, so that the editor can detect its type.
     let path = folder.path().join(key::file_name(&key));
     std::fs::write(&path, &before).map_err(|error| Failure::file(&path, &error))?;
     open(settings, &path).await?;
     let after = std::fs::read(&path).map_err(|error| Failure::file(&path, &error))?;
     let Some(value) = changed(&before, after) else {
-        note(settings, "nothing was changed, and nothing put");
+        note(settings, "the value is unchanged; nothing was written");
         return Ok(Exit::Ok);
     };
     let stored = async {
@@ -60,16 +60,16 @@ pub(crate) async fn run(
     };
     match stored.await {
         Ok(reply) => report(settings, "kvctl.edit/v1", &key, reply).map(|()| Exit::Ok),
-        // What somebody has typed is not thrown away.
+        // Keep the user's edits if the write fails.
         Err(failure) => {
             let _ = folder.keep();
-            note(settings, &format!("what you saved is in {}", path.display()));
+            note(settings, &format!("your edits are saved in {}", path.display()));
             Err(failure)
         }
     }
 }
 
-/// Waits for the editor. Ctrl-C is its own meanwhile.
+/// Runs the editor and waits for it to exit. Ctrl-C is left to the editor in the meantime.
 async fn open(settings: &Settings, path: &Path) -> Result<(), Failure> {
     let env = filled(|name| std::env::var(name).ok());
     let editor = env("VISUAL").or_else(|| env("EDITOR")).unwrap_or_else(|| "vi".to_owned());
@@ -79,10 +79,10 @@ async fn open(settings: &Settings, path: &Path) -> Result<(), Failure> {
     let ended = command.status().await;
     settings.parting.hold(false);
     let failed = |why: String| {
-        Failure::new(Exit::Refused, "EDITOR_FAILED", format!("{editor} did not end well"))
+        Failure::new(Exit::Refused, "EDITOR_FAILED", format!("editor {editor} failed"))
             .why(why)
-            .state("nothing was put")
-            .advice("another editor, in VISUAL or EDITOR")
+            .state("nothing was written")
+            .advice("set VISUAL or EDITOR to a different editor")
     };
     match ended {
         Ok(ended) if ended.success() => Ok(()),
@@ -91,7 +91,7 @@ async fn open(settings: &Settings, path: &Path) -> Result<(), Failure> {
     }
 }
 
-/// What is edited: the value, or all there are with a line before each.
+/// Returns the text to edit: the value, or all siblings with a marker line before each.
 fn shown(siblings: &[Sibling]) -> Vec<u8> {
     let [first, rest @ ..] = siblings else { return Vec::new() };
     if rest.is_empty() {
@@ -104,7 +104,8 @@ fn shown(siblings: &[Sibling]) -> Vec<u8> {
     for (number, sibling) in siblings.iter().enumerate() {
         let at = time_of_day(sibling.written_at_ms);
         let line = format!(
-            "{MARK}{number}, put at {at}. Make one of all and take these lines out{hint}\n"
+            "{MARK}{number}, written at {at}. Merge the values and delete these marker \
+             lines{hint}\n"
         );
         text.extend_from_slice(line.as_bytes());
         text.extend_from_slice(&sibling.value);
@@ -115,7 +116,8 @@ fn shown(siblings: &[Sibling]) -> Vec<u8> {
     text
 }
 
-/// What was saved, if it is another. Editors end the last line, also where the value did not.
+/// Returns the saved text if it differs from the original. Removes a trailing newline that the
+/// editor added.
 fn changed(before: &[u8], mut after: Vec<u8>) -> Option<Bytes> {
     if after == before {
         return None;
@@ -126,14 +128,14 @@ fn changed(before: &[u8], mut after: Vec<u8>) -> Option<Bytes> {
     (after != before).then(|| after.into())
 }
 
-/// Refuses a text in which several values still stand one after the other.
+/// Rejects text that still contains sibling markers.
 fn check(value: &[u8]) -> Result<(), Failure> {
     let is_mark = |line: &[u8]| line.starts_with(MARK.as_bytes());
     if !value.split(|byte| *byte == b'\n').any(is_mark) {
         return Ok(());
     }
-    let what = format!("a line that begins with {:?} is still there", MARK.trim());
-    Err(Failure::new(Exit::Conflict, "SIBLINGS", what).state("nothing was put"))
+    let what = format!("the text still contains a marker line starting with {:?}", MARK.trim());
+    Err(Failure::new(Exit::Conflict, "SIBLINGS", what).state("nothing was written"))
 }
 
 #[cfg(test)]
@@ -166,7 +168,7 @@ mod tests {
         assert_eq!(shown(&[]), b"");
         let text = shown(&siblings(&["one", "two\n"]));
         let lines: Vec<&str> = std::str::from_utf8(&text).unwrap().lines().collect();
-        assert!(lines[0].starts_with("<<<<<<< kvctl: value 0, put at 00:00:00Z"), "{lines:?}");
+        assert!(lines[0].starts_with("<<<<<<< kvctl: value 0, written at 00:00:00Z"), "{lines:?}");
         assert_eq!((lines[1], lines[3], lines.len()), ("one", "two", 4));
         assert!(!lines[0].contains("counter"));
         let parts = String::from_utf8(shown(&siblings(&["10", "20"]))).unwrap();

@@ -10,7 +10,7 @@ use crate::{key, output, value};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-/// Whether a key has a value.
+/// The JSON output of `exists`.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct Answer {
     schema: &'static str,

@@ -19,7 +19,7 @@ use serde::Serialize;
 use std::io::{self, IsTerminal, Write};
 use std::path::Path;
 
-/// A complete answer, as scripts read it.
+/// The JSON output of `get`.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct Answer {
     schema: &'static str,
@@ -43,13 +43,14 @@ struct SiblingJson {
     written_at: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     expires_at: Option<String>,
-    /// Present if the value is the sum of a counter in a siblings keyspace.
+    /// Present and true if the value is the sum of a counter in a siblings keyspace.
     #[serde(skip_serializing_if = "Option::is_none")]
     is_counter: Option<bool>,
     context: String,
 }
 
-/// The name of a write. Digits as text: they do not fit a script's numbers.
+/// The unique ID of a write. The fields are strings because they can exceed the precision of JSON
+/// numbers.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct Dot {
     actor: String,
@@ -86,7 +87,7 @@ pub(crate) async fn run(
     Ok(Exit::of_many(done, &failed))
 }
 
-/// Reads a key and checks what came. `r` overrides the keyspace's.
+/// Reads a key and verifies its values' checksums. `r` overrides the keyspace's read quorum.
 pub(crate) async fn fetch(
     settings: &Settings,
     connection: &Connection,
@@ -100,7 +101,7 @@ pub(crate) async fn fetch(
     Ok(reply)
 }
 
-/// What a key has, without its values.
+/// Reads a key's metadata without its values.
 pub(crate) async fn outline(
     settings: &Settings,
     connection: &Connection,
@@ -125,7 +126,7 @@ async fn ask(
         .await
 }
 
-/// The failure of a key with several values, listing them.
+/// Returns the error for a key with siblings, which lists them.
 pub(crate) fn several(key: &[u8], siblings: &[Sibling], advice: &str) -> Failure {
     let shown = key::show(key);
     let sizes: Vec<String> =
@@ -158,31 +159,31 @@ pub(crate) fn several(key: &[u8], siblings: &[Sibling], advice: &str) -> Failure
     .field("siblings", described.collect::<Vec<_>>().into())
 }
 
-/// The failure of a key without a value.
+/// Returns the error for a key that has no value.
 pub(crate) fn not_found(settings: &Settings, key: &[u8]) -> Failure {
     let what = format!("{} has no value in keyspace {}", key::show(key), settings.keyspace);
     Failure::new(Exit::NotFound, "NOT_FOUND", what).field("key_b64", value::base64(key).into())
 }
 
-/// Writes a context file, if one is asked for.
+/// Writes the context to a file, if a path is given.
 pub(crate) fn write_context(path: Option<&Path>, context: &[u8]) -> Result<(), Failure> {
     path.map_or(Ok(()), |path| {
         value::write_file(path, format!("{}\n", context::to_text(context)).as_bytes())
     })
 }
 
-/// Combinations that have no meaning.
+/// Rejects invalid flag combinations.
 fn check(settings: &Settings, args: &Get, keys: usize) -> Result<(), Failure> {
     let json = settings.format.is_json();
     if keys > 1 && args.out_dir.is_none() && (!json || args.out.is_some()) {
-        return Err(Failure::usage("several keys need --out-dir DIR or -o json"));
+        return Err(Failure::usage("reading several keys requires --out-dir DIR or -o json"));
     }
     if keys > 1 && args.context_out.is_some() {
-        return Err(Failure::usage("--context-out is for one key"));
+        return Err(Failure::usage("--context-out can only be used with a single key"));
     }
     let all = args.sibling == Some(SiblingChoice::All);
     if all && args.out_dir.is_none() && (!json || args.out.is_some()) {
-        return Err(Failure::usage("--sibling all needs --out-dir DIR or -o json"));
+        return Err(Failure::usage("--sibling all requires --out-dir DIR or -o json"));
     }
     Ok(())
 }
@@ -206,7 +207,8 @@ async fn one(
     }
     let chosen = choose(key, &reply.siblings, args.sibling, print_answer && !to_files)?;
     let seen = match chosen {
-        // Only what was shown may be replaced by whoever uses the context.
+        // Use the chosen sibling's context, so that a later write replaces only the value that was
+        // shown.
         [only] if reply.siblings.len() > 1 => &only.context,
         _ => &reply.context,
     };
@@ -233,7 +235,7 @@ async fn one(
     Ok(Exit::Ok)
 }
 
-/// The siblings that are meant. `complete` says that an answer with all of them is wanted.
+/// Returns the selected siblings. `complete` means that the output format can show all of them.
 fn choose<'a>(
     key: &[u8],
     siblings: &'a [Sibling],
@@ -244,7 +246,7 @@ fn choose<'a>(
         siblings.get(at..=at).ok_or_else(|| {
             let what = format!("{} has no sibling {at}", key::show(key));
             Failure::new(Exit::NotFound, "SIBLING_UNKNOWN", what)
-                .why(format!("it has {}, counted from 0", siblings.len()))
+                .why(format!("the key has {} siblings, numbered from 0", siblings.len()))
         })
     };
     match choice {

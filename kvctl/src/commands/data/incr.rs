@@ -12,20 +12,20 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// The protocol level from which an increment may have a TTL.
+/// The minimum protocol level that supports a TTL on increments.
 const TTL_LEVEL: u32 = 4;
 
-/// The sum, as scripts read it.
+/// The JSON output of `incr`.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct Answer {
     schema: &'static str,
     key: String,
     key_b64: String,
     keyspace: String,
-    /// As text: it may not fit a script's numbers.
+    /// The counter's new value, as a string because it can exceed the precision of JSON numbers.
     number: String,
     context: String,
-    /// In a linearizable keyspace: increases with each write of the key.
+    /// The key's revision, which increases with each write (linearizable keyspaces only).
     #[serde(skip_serializing_if = "Option::is_none")]
     revision: Option<String>,
 }
@@ -69,7 +69,8 @@ pub(crate) async fn run(
     Ok(Exit::Ok)
 }
 
-/// Older nodes ignore the TTL field, and would create a counter that never expires.
+/// Fails unless the cluster supports a TTL on increments. Older nodes ignore the field and would
+/// create a counter that never expires.
 async fn require_ttl_support(connection: &Connection) -> Result<(), Failure> {
     let view = connection.view().await.map_err(|it| it.state("nothing was changed"))?;
     if view.protocol_level >= TTL_LEVEL {

@@ -15,7 +15,7 @@ use proto::v1::{ScanItem, Sibling};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-/// A key, as scripts read it.
+/// A listed key in JSON output.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct Listed {
     key: String,
@@ -24,10 +24,10 @@ pub(crate) struct Listed {
     values: Vec<Value>,
 }
 
-/// One of its values.
+/// One value of a listed key.
 #[derive(Debug, JsonSchema, Serialize)]
 struct Value {
-    /// Absent with --keys-only.
+    /// The value in base64. Absent with --keys-only.
     #[serde(skip_serializing_if = "Option::is_none")]
     value_b64: Option<String>,
     size: String,

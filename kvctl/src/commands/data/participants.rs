@@ -6,7 +6,7 @@ use proto::v1::{self, ReplicaAnswer};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-/// The quorum of an answered request. `r` of a get, `w` of a write.
+/// The quorum of a completed request. `r` is set for a get and `w` for a write.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct Quorum {
     pub n: u32,
@@ -21,7 +21,7 @@ pub(crate) struct Quorum {
 }
 
 impl Quorum {
-    /// The quorum of a get.
+    /// Converts the quorum of a get.
     pub(crate) fn of_get(quorum: v1::Quorum) -> Self {
         Self {
             n: quorum.n,
@@ -34,14 +34,14 @@ impl Quorum {
         }
     }
 
-    /// The quorum of a put or delete.
+    /// Converts the quorum of a put or delete.
     pub(crate) fn of_write(quorum: v1::Quorum) -> Self {
         let needed = quorum.needed;
         Self { r: None, w: Some(needed), ..Self::of_get(quorum) }
     }
 }
 
-/// Every replica's answer, as `--explain` shows it.
+/// Builds the `--explain` table of each replica's response.
 pub(crate) fn explanation(answers: &[ReplicaAnswer]) -> Table {
     let mut table = Table::new(&["NODE", "ANSWER", "LATENCY", "REPAIRED", "CLOCK", "ERROR"]);
     for replica in answers.iter().map(Replica::of) {

@@ -16,10 +16,10 @@ use serde::Serialize;
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// What is there is looked at so often, at most, if others replace it each time.
+/// Maximum number of read-then-write attempts when other clients keep replacing the value.
 pub(crate) const TRIES_MAX: u32 = 100;
 
-/// What a put did, as scripts read it.
+/// The JSON output of a write.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct Answer {
     schema: &'static str,
@@ -30,7 +30,7 @@ pub(crate) struct Answer {
     context: String,
     dot: Option<Dot>,
     siblings: u32,
-    /// In a linearizable keyspace: grows with each write of the key.
+    /// The key's revision, which increases with each write (linearizable keyspaces only).
     #[serde(skip_serializing_if = "Option::is_none")]
     revision: Option<String>,
     quorum: Quorum,
@@ -38,16 +38,16 @@ pub(crate) struct Answer {
     replicas: Vec<Replica>,
 }
 
-/// A value on its way.
+/// The parameters of a put.
 pub(crate) struct Writing<'a> {
     pub key: &'a Bytes,
     pub value: Bytes,
     pub context: Bytes,
-    /// Only then, in a linearizable keyspace.
+    /// The write's precondition (linearizable keyspaces only).
     pub only_if: OnlyIf,
-    /// Sixteen bytes that name this write, however often it is sent.
+    /// A 16-byte ID that stays the same across retries of this write.
     pub request_id: Bytes,
-    /// How long the value is there; 0: for good; `None`: as its keyspace says.
+    /// The TTL in milliseconds. 0 means no expiry, and `None` selects the keyspace's default.
     pub ttl_ms: Option<u64>,
     pub explain: bool,
     /// Whether the write was already sent in a batch whose outcome is unknown.
@@ -55,7 +55,8 @@ pub(crate) struct Writing<'a> {
 }
 
 impl<'a> Writing<'a> {
-    /// One that takes the place of what was seen, whatever has come since. With a request id of its own.
+    /// Creates an unconditional put, with a new request ID, that replaces the values covered by
+    /// `context`.
     pub(crate) fn new(
         key: &'a Bytes,
         (value, context): (Bytes, Bytes),
@@ -98,7 +99,8 @@ pub(crate) async fn run(
         let write = Writing { only_if, explain: args.explain, ..write };
         tries += 1;
         match send(settings, connection, write, &args.quorum).await {
-            // In a linearizable keyspace somebody was quicker: what is there now is to be replaced.
+            // In a linearizable keyspace another client wrote first, so retry against the new
+            // value.
             Err(failure)
                 if given.is_none() && failure.code() == "CONDITION_FAILED" && tries < TRIES_MAX => {
             }
@@ -110,7 +112,7 @@ pub(crate) async fn run(
     Ok(Exit::Ok)
 }
 
-/// Sends one put. Every try of it carries the same request id, so that it is stored once.
+/// Sends one put. All retries carry the same request ID, so the value is stored only once.
 pub(crate) async fn send(
     settings: &Settings,
     connection: &Connection,
@@ -138,22 +140,24 @@ pub(crate) async fn send(
         .await
 }
 
-/// How long what takes the place of these values is there: as long as they would have been.
+/// Returns the TTL for a value that replaces these siblings, so that it expires when the last of
+/// them would have.
 pub(crate) fn as_long_as(siblings: &[Sibling], now_ms: u64) -> Option<u64> {
     let ends = siblings.iter().map(|sibling| sibling.expires_at_ms);
-    // 0 is for good.
+    // 0 means no expiry.
     let last = ends.max_by_key(|at_ms| if *at_ms == 0 { u64::MAX } else { *at_ms })?;
     Some(if last == 0 { 0 } else { last.saturating_sub(now_ms).max(1) })
 }
 
-/// What a key holds now, and whether R replicas said so.
+/// A key's current values, and whether they came from a read quorum.
 pub(crate) struct Current {
     pub reply: GetReply,
     pub by_quorum: bool,
 }
 
-/// Reads what a write is to replace. One replica will do if R cannot be met: a write must not
-/// fail for want of readers, and what it does not see stays as a sibling.
+/// Reads the values that a write will replace. Falls back to one replica if R cannot be met,
+/// because a write must not fail for lack of a read quorum. Values that it does not see remain as
+/// siblings.
 pub(crate) async fn current(
     settings: &Settings,
     connection: &Connection,
@@ -169,7 +173,7 @@ pub(crate) async fn current(
     }
 }
 
-/// Refuses to replace several values unless that is asked for.
+/// Fails if the key has siblings and `--resolve` was not given.
 pub(crate) fn replaceable(
     key: &[u8],
     current: &GetReply,
@@ -188,7 +192,7 @@ pub(crate) fn replaceable(
     Err(several(key, &current.siblings, &advice).state("nothing was sent"))
 }
 
-/// The context the flags name: none means that it is to be read first.
+/// Returns the context specified by the flags, or `None` if it must be read first.
 pub(crate) fn given_context(causality: &Causality) -> Result<Option<Bytes>, Failure> {
     match &causality.context {
         Some(flag) => context::from_flag(flag).map(Some),
@@ -197,7 +201,7 @@ pub(crate) fn given_context(causality: &Causality) -> Result<Option<Bytes>, Fail
     }
 }
 
-/// When a write is made, by its flags, and the context that goes with it.
+/// Returns the write's precondition and its context, as specified by the flags.
 pub(crate) fn condition(
     if_absent: bool,
     if_context: Option<&str>,
@@ -208,7 +212,7 @@ pub(crate) fn condition(
     }
 }
 
-/// `--strict`, `--sloppy`, or the keyspace's mode.
+/// Returns the override from `--strict` or `--sloppy`, or `None` to use the keyspace's mode.
 pub(crate) fn strict(quorum: &WriteQuorum) -> Option<bool> {
     match (quorum.strict, quorum.sloppy) {
         (true, _) => Some(true),
@@ -217,15 +221,16 @@ pub(crate) fn strict(quorum: &WriteQuorum) -> Option<bool> {
     }
 }
 
-/// Sixteen random bytes that name one write, however often it is sent.
+/// Generates a random 16-byte request ID, which stays the same across retries.
 pub(crate) fn request_id() -> Result<Bytes, Failure> {
     let mut id = [0; 16];
     getrandom::fill(&mut id)
-        .map_err(|error| Failure::internal(format!("no random numbers: {error}")))?;
+        .map_err(|error| Failure::internal(format!("failed to generate a request ID: {error}")))?;
     Ok(Bytes::copy_from_slice(&id))
 }
 
-/// Says what a write did: nothing, unless somebody wants to know or it left siblings.
+/// Reports the result of a write. Prints nothing unless JSON or `--explain` was requested, or the
+/// key now has siblings.
 pub(crate) fn report(
     settings: &Settings,
     schema: &'static str,
@@ -260,11 +265,12 @@ pub(crate) fn report(
     Ok(())
 }
 
-/// With `--key-b64` or `--key-hex` the first argument is the value.
+/// Extracts the key argument. With `--key-b64` or `--key-hex`, the first positional argument is the
+/// value.
 fn take_key(args: &mut Put) -> Result<OneKey, Failure> {
     let encoded = args.key_b64.is_some() || args.key_hex.is_some();
     if encoded && args.value.is_some() {
-        return Err(Failure::usage("the key is given twice"));
+        return Err(Failure::usage("the key was specified more than once"));
     }
     if encoded {
         args.value = args.key.take();
@@ -282,9 +288,9 @@ mod tests {
             let sibling = |at: &u64| Sibling { expires_at_ms: *at, ..Default::default() };
             as_long_as(&ends.iter().map(sibling).collect::<Vec<_>>(), 1_000)
         };
-        assert_eq!(of(&[]), None, "as the keyspace says");
+        assert_eq!(of(&[]), None, "the keyspace default must apply");
         assert_eq!(of(&[5_000, 3_000]), Some(4_000));
-        assert_eq!(of(&[5_000, 0]), Some(0), "for good");
-        assert_eq!(of(&[900]), Some(1), "it is as good as gone");
+        assert_eq!(of(&[5_000, 0]), Some(0), "the value must not expire");
+        assert_eq!(of(&[900]), Some(1), "an expired value must get the minimum TTL");
     }
 }

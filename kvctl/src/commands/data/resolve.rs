@@ -19,7 +19,7 @@ use std::process::Stdio;
 use tokio::io::AsyncReadExt;
 use tokio::process::Command;
 
-/// How often values are merged because somebody wrote the key meanwhile.
+/// Maximum number of merge attempts when other clients write the key concurrently.
 const ROUNDS: usize = 4;
 
 pub(crate) async fn run(
@@ -32,11 +32,11 @@ pub(crate) async fn run(
         let found = fetch(settings, connection, &key, None, false).await?;
         match found.siblings.as_slice() {
             [] => return Err(not_found(settings, &key)),
-            // In the first round nobody has put anything.
+            // A dry run never writes, so this is still the first round.
             [only] if args.dry_run => return output::write(&only.value).map(|()| Exit::Ok),
             [_] => {
                 if round == 1 {
-                    note(settings, &format!("{} has one value: nothing was put", key::show(&key)));
+                    note(settings, &format!("{} has only one value; nothing was written", key::show(&key)));
                 }
                 return Ok(Exit::Ok);
             }
@@ -54,7 +54,7 @@ pub(crate) async fn run(
         let value = match (&args.pick, &args.exec) {
             (Some(pick), _) => picked(&key, &found.siblings, pick)?,
             (None, Some(command)) => merged(&key, &found.siblings, command).await?,
-            (None, None) => return Err(Failure::usage("--pick or --exec is needed")),
+            (None, None) => return Err(Failure::usage("either --pick or --exec is required")),
         };
         if args.dry_run {
             return output::write(&value).map(|()| Exit::Ok);
@@ -67,7 +67,8 @@ pub(crate) async fn run(
             report(settings, "kvctl.resolve/v1", &key, reply)?;
             return Ok(Exit::Ok);
         }
-        // A number is of what somebody has seen, and is another value now.
+        // An index or hash refers to the siblings that the user saw, so it cannot be reused after
+        // they change.
         if round == ROUNDS || matches!(args.pick, Some(Pick::Number(_) | Pick::Sha256(_))) {
             break;
         }
@@ -75,7 +76,7 @@ pub(crate) async fn run(
     let now = fetch(settings, connection, &key, None, false).await?;
     let advice = format!("kvctl get {} -o json", key::typed(&key));
     Err(several(&key, &now.siblings, &advice)
-        .state("somebody has put another value meanwhile: both are kept"))
+        .state("another client wrote a value concurrently; both values were kept"))
 }
 
 fn may_be_counter(key: &[u8], siblings: &[Sibling], sum: i128) -> Failure {
@@ -85,11 +86,11 @@ fn may_be_counter(key: &[u8], siblings: &[Sibling], sum: i128) -> Failure {
         key::typed(key)
     );
     several(key, siblings, &advice)
-        .why(format!("its integers may be the parts of a counter whose sum is {sum}"))
-        .state("nothing was put")
+        .why(format!("the key's integers may be the parts of a counter whose sum is {sum}"))
+        .state("nothing was written")
 }
 
-/// The value that is to stay.
+/// Returns the value selected by `--pick`.
 fn picked(key: &[u8], siblings: &[Sibling], pick: &Pick) -> Result<Bytes, Failure> {
     let found: Vec<&Sibling> = match pick {
         Pick::Number(at) => siblings.get(*at).into_iter().collect(),
@@ -101,7 +102,7 @@ fn picked(key: &[u8], siblings: &[Sibling], pick: &Pick) -> Result<Bytes, Failur
         }
     };
     match found.as_slice() {
-        // Two equal values are one to whoever picks them.
+        // Identical values are not ambiguous.
         [first, rest @ ..] if rest.iter().all(|other| other.value == first.value) => {
             Ok(first.value.clone())
         }
@@ -111,22 +112,22 @@ fn picked(key: &[u8], siblings: &[Sibling], pick: &Pick) -> Result<Bytes, Failur
             Err(Failure::new(
                 Exit::NotFound,
                 "SIBLING_UNKNOWN",
-                format!("{} has no such value", key::show(key)),
+                format!("{} has no sibling that matches --pick", key::show(key)),
             )
-            .why(format!("it has {}, counted from 0", siblings.len()))
-            .state("nothing was put")
+            .why(format!("the key has {} siblings, numbered from 0", siblings.len()))
+            .state("nothing was written")
             .advice(advice))
         }
-        _ => Err(Failure::usage("several values begin so: more digits are needed")),
+        _ => Err(Failure::usage("the SHA-256 prefix matches several siblings; give more digits")),
     }
 }
 
-/// What a command makes of the values.
+/// Runs the merge command on the siblings and returns its output.
 async fn merged(key: &[u8], siblings: &[Sibling], command: &OsStr) -> Result<Bytes, Failure> {
     let failed = |why: String| {
-        Failure::new(Exit::Refused, "MERGE_FAILED", format!("{} was not merged", key::show(key)))
+        Failure::new(Exit::Refused, "MERGE_FAILED", format!("failed to merge {}", key::show(key)))
             .why(why)
-            .state("nothing was put")
+            .state("nothing was written")
     };
     let folder = tempfile::tempdir().map_err(|error| failed(error.to_string()))?;
     let (files, all) = write_all(folder.path(), siblings)?;
@@ -149,16 +150,17 @@ async fn merged(key: &[u8], siblings: &[Sibling], command: &OsStr) -> Result<Byt
     check_size(value.len())?;
     let ended = child.wait().await.map_err(|error| failed(error.to_string()))?;
     if !ended.success() {
-        return Err(failed(format!("the command ended with {ended}")));
+        return Err(failed(format!("the command failed with {ended}")));
     }
     if value.is_empty() {
         let advice = format!("kvctl put {} '' --resolve", key::typed(key));
-        return Err(failed("the command printed nothing".to_owned()).advice(advice));
+        return Err(failed("the command produced no output".to_owned()).advice(advice));
     }
     Ok(value.into())
 }
 
-/// Each value in a file, and all in one, each beginning on a line of its own.
+/// Writes each value to its own file, and all values to one more file in which each starts on a new
+/// line.
 fn write_all(folder: &Path, siblings: &[Sibling]) -> Result<(Vec<PathBuf>, PathBuf), Failure> {
     let write = |name: String, bytes: &[u8]| {
         let path = folder.join(name);
@@ -208,7 +210,7 @@ mod tests {
         assert_eq!(picked(Pick::Number(1)).unwrap(), "b");
         assert_eq!(picked(Pick::Newest).unwrap(), "b");
         assert_eq!(picked(Pick::Number(3)), Err(Exit::NotFound));
-        assert_eq!(picked(Pick::Sha256(sha256(b"a")[..6].into())).unwrap(), "a", "twice the same");
+        assert_eq!(picked(Pick::Sha256(sha256(b"a")[..6].into())).unwrap(), "a", "identical values are not ambiguous");
         assert_eq!(picked(Pick::Sha256("ffff".into())), Err(Exit::NotFound));
         assert_eq!(picked(Pick::Sha256(String::new())), Err(Exit::Usage));
     }

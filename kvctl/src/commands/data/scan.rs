@@ -12,27 +12,27 @@ use std::collections::BTreeSet;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Keys of a page, at most.
+/// Maximum number of keys per page.
 const PAGE: usize = 1024;
 
-/// Which keys, and how many at a time.
+/// The key filter and page size of a scan.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Wanted {
     pub prefix: Bytes,
     pub partition: Option<u32>,
     pub limit: u32,
-    /// Fail rather than answer from fewer than R replicas.
+    /// Whether to fail instead of returning a page from fewer than R replicas.
     pub require_complete: bool,
-    /// Without the values.
+    /// Whether to omit the values.
     pub keys_only: bool,
-    /// Of a group: from where on, and below what.
+    /// The inclusive start of the range within a key group. `to` is the exclusive end.
     pub from: Bytes,
     pub to: Bytes,
-    /// The last first.
+    /// Whether to return keys in descending order.
     pub reverse: bool,
 }
 
-/// The page that begins behind `cursor`.
+/// Fetches the page that starts after `cursor`.
 pub(crate) async fn page(
     settings: &Settings,
     connection: &Connection,
@@ -55,21 +55,21 @@ pub(crate) async fn page(
         })
         .await?;
     match !page.next.is_empty() && page.next == cursor {
-        true => Err(Failure::internal("the scan does not move on")),
+        true => Err(Failure::internal("the scan cursor did not advance")),
         false => Ok(page),
     }
 }
 
-/// The first keys that have a value, from as many pages as it takes.
+/// The first keys that have a value, collected across pages.
 pub(crate) struct Found {
     pub items: Vec<ScanItem>,
-    /// Whether there are more.
+    /// Whether more keys exist beyond the limit.
     is_cut: bool,
     is_whole: bool,
     missing: BTreeSet<String>,
 }
 
-/// Finds up to `limit` keys.
+/// Returns up to `limit` keys that have a value.
 pub(crate) async fn first(
     settings: &Settings,
     connection: &Connection,
@@ -80,7 +80,7 @@ pub(crate) async fn first(
     let (items, missing) = (Vec::new(), BTreeSet::new());
     let mut found = Found { items, is_cut: false, is_whole: true, missing };
     loop {
-        // One more than is shown: then it is known whether there are more.
+        // Request one extra key to detect whether there are more.
         wanted.limit = (limit + 1 - found.items.len()).min(PAGE) as u32;
         let page = page(settings, connection, &wanted, &cursor).await?;
         found.items.extend(page.items.into_iter().filter(|item| !item.siblings.is_empty()));
@@ -96,21 +96,22 @@ pub(crate) async fn first(
 }
 
 impl Found {
-    /// Says what the list may lack, once it is printed.
+    /// Reports whether the printed list was truncated or is incomplete.
     pub(crate) fn conclude(self, settings: &Settings, limit: u32) -> Result<Exit, Failure> {
         if self.is_cut {
-            note(settings, &format!("there are more than {limit}: see --limit"));
+            note(settings, &format!("output truncated to {limit} entries; use --limit to show more"));
         }
         if self.is_whole { Ok(Exit::Ok) } else { Err(incomplete("list", self.missing)) }
     }
 }
 
-/// Pages for who wants all there is: each from R replicas of every part of it. If these cannot be had,
-/// they are waited for until that was in vain once; after that those that are there have to do.
+/// A scanner for complete exports, which reads every page from R replicas. If a quorum is
+/// unavailable, it waits. After one wait has timed out, it accepts pages from the available
+/// replicas.
 pub(crate) struct Whole<'a> {
     connection: &'a Connection,
     waits: AtomicBool,
-    /// Replicas that some page had to do without; `None`: every page was complete.
+    /// Replicas that were unavailable for some page, or `None` if every page was complete.
     missing: Mutex<Option<BTreeSet<String>>>,
 }
 
@@ -119,7 +120,7 @@ impl<'a> Whole<'a> {
         Self { connection, waits: AtomicBool::new(true), missing: Mutex::default() }
     }
 
-    /// The page that begins behind `cursor`.
+    /// Fetches the page that starts after `cursor`.
     pub(crate) async fn page(
         &self,
         settings: &Settings,
@@ -147,32 +148,33 @@ impl<'a> Whole<'a> {
         }
     }
 
-    /// Notes that something could not be read, for want of these nodes.
+    /// Records that some data could not be read because these nodes were unavailable.
     pub(crate) fn lacks(&self, nodes: impl IntoIterator<Item = String>) {
         if let Ok(mut missing) = self.missing.lock() {
             missing.get_or_insert_default().extend(nodes);
         }
     }
 
-    /// Nodes that were missing, if anything may be.
+    /// Returns the unavailable nodes, or `None` if the scan was complete.
     pub(crate) fn missing(&self) -> Option<Vec<String>> {
         let missing = self.missing.lock().map_or(None, |missing| missing.clone());
         missing.map(|nodes| nodes.into_iter().collect())
     }
 
-    /// What is to be said of a copy, called `what`, that may lack something.
+    /// Returns an error if the scan was incomplete. `what` names the result, such as "dump".
     pub(crate) fn incomplete(&self, what: &str) -> Option<Failure> {
         self.missing().map(|missing| incomplete(what, missing))
     }
 }
 
-/// What was read, called `what`, may lack something, since these nodes were missing.
+/// Returns the error for a result, named by `what`, that may be incomplete because these nodes were
+/// unavailable.
 pub(crate) fn incomplete(what: &str, missing: impl IntoIterator<Item = String>) -> Failure {
     let missing: Vec<String> = missing.into_iter().collect();
-    let why = "fewer than R replicas answered for a part of it";
-    Failure::new(Exit::Partial, "INCOMPLETE", format!("the {what} may lack keys or values"))
-        .why(format!("{why}; missing: {}", missing.join(", ")))
-        .state(format!("what the {what} has is intact"))
-        .advice("the same command when those nodes are back\nkvctl status")
+    let why = "fewer than R replicas responded for part of the keyspace";
+    Failure::new(Exit::Partial, "INCOMPLETE", format!("the {what} may be missing keys or values"))
+        .why(format!("{why}; unavailable nodes: {}", missing.join(", ")))
+        .state(format!("the data in the {what} is intact"))
+        .advice("run the command again when those nodes are back\nkvctl status")
         .field("missing", missing.into())
 }

@@ -21,7 +21,7 @@ use set::Set;
 
 pub(crate) use change::Changed;
 
-/// A member, as scripts read it.
+/// A set member in JSON output.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct Member {
     member: String,
@@ -42,8 +42,8 @@ pub(crate) async fn add(
     let set = Set::find(settings, connection, &args.members.set).await?;
     let keys = set.keys(args.members).await?;
     if keys.contains(set.prefix()) {
-        return Err(Failure::usage("a member must have at least one byte")
-            .why("an empty one is what a shell makes of a variable that is not set")
+        return Err(Failure::usage("a set member must not be empty")
+            .why("an empty argument often comes from an unset shell variable")
             .state("nothing was sent"));
     }
     let what = What::Add { ttl_ms: args.ttl };
@@ -82,7 +82,7 @@ pub(crate) async fn list(
         heading: String::new(),
         table: Table::new(&[]),
     };
-    // Whoever reads the lines would take a heading for a member.
+    // Print no header, because a reader of the lines would mistake it for a member.
     let format = if settings.format.is_json() { settings.format } else { Format::Name };
     answer.print(&Settings { format, ..settings.clone() })?;
     found.conclude(settings, limit)

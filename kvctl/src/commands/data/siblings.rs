@@ -19,14 +19,14 @@ use std::ffi::OsString;
 
 const PAGE: u32 = 1024;
 
-/// A key with several values, as scripts read it.
+/// A key with siblings, in JSON output.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct Conflict {
     key: String,
     key_b64: String,
     values: usize,
     bytes: String,
-    /// When the newest was put, by the clock of who put it.
+    /// The write time of the newest sibling, by its writer's clock.
     newest_at: String,
 }
 
@@ -85,7 +85,7 @@ pub(crate) async fn list(
     };
     answer.print(settings)?;
     if is_cut {
-        note(settings, &format!("there are more than {limit}: see --limit"));
+        note(settings, &format!("output truncated to {limit} entries; use --limit to show more"));
     }
     if is_whole { Ok(Exit::Ok) } else { Err(scan::incomplete("list", missing)) }
 }

@@ -17,7 +17,7 @@ pub(crate) async fn run(
     let key = key::one(args.key)?;
     let doing = format!("touch {}", key::show(&key));
     let reply = connection
-        // Said twice it lives a moment longer.
+        // Retried like a read, because a repeated touch only extends the expiry slightly.
         .call(&doing, Kind::Read, |budget| TouchRequest {
             keyspace: settings.keyspace.clone(),
             key: key.clone(),

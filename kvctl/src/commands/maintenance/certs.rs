@@ -14,10 +14,10 @@ use proto::v1::{CertsReply, CertsRequest, CertsView};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-/// A certificate that ends so soon is marked.
+/// Certificates that expire within this many seconds are highlighted.
 const SOON_SECONDS: i64 = 14 * 86_400;
 
-/// One node's certificate, as scripts read it.
+/// One node's certificate in JSON output.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct CertJson {
     node: String,
@@ -63,7 +63,7 @@ async fn ask(
     node: Option<String>,
 ) -> Result<CertsReply, Failure> {
     let doing =
-        if reload { "having certificates read again" } else { "asking for the certificates" };
+        if reload { "reloading certificates" } else { "fetching certificates" };
     let node = node.unwrap_or_default();
     let mut reply =
         connection.call(doing, Kind::Read, |_| CertsRequest { reload, node: node.clone() }).await?;
@@ -84,14 +84,14 @@ fn print(settings: &Settings, schema: &'static str, reply: &CertsReply) -> Resul
 }
 
 fn table(nodes: &[CertsView], now: i64) -> Table {
-    let mut table = Table::new(&["NODE", "CERTIFICATE", "ENDS IN", "SIGNED BY", "ACCESS", "ERROR"])
+    let mut table = Table::new(&["NODE", "CERTIFICATE", "EXPIRES IN", "SIGNED BY", "ACCESS", "ERROR"])
         .sparing(&["ACCESS", "SIGNED BY", "CERTIFICATE"]);
     for view in nodes {
-        let subject = if view.tls { &view.subject } else { "none: not secured" };
+        let subject = if view.tls { &view.subject } else { "none (TLS disabled)" };
         let issuer = if view.tls { &view.issuer } else { "-" };
         let ends = match (view.tls, view.not_after - now) {
             (false, _) => Cell::from("-"),
-            (true, ..0) => Cell::toned("it has ended".to_owned(), Tone::Alarm),
+            (true, ..0) => Cell::toned("expired".to_owned(), Tone::Alarm),
             (true, left @ ..SOON_SECONDS) => Cell::toned(span(left as u64), Tone::Alarm),
             (true, left) => span(left as u64).into(),
         };
@@ -100,7 +100,7 @@ fn table(nodes: &[CertsView], now: i64) -> Table {
             subject.into(),
             ends,
             issuer.into(),
-            if view.access { "by file" } else { "everybody" }.into(),
+            if view.access { "access file" } else { "unrestricted" }.into(),
             Cell::toned(view.error.clone(), Tone::Alarm),
         ]);
     }

@@ -7,7 +7,7 @@ use proto::v1::{CompactReply, CompactRequest, CompactView};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-/// One node's compaction, as scripts read it.
+/// One node's compaction status in JSON output.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct CompactJson {
     node: String,
@@ -29,7 +29,7 @@ impl Job for CompactView {
     fn names(wanted: Wanted) -> (&'static str, &'static str) {
         match wanted {
             Wanted::Start => ("kvctl.compact.start/v1", "starting compactions"),
-            Wanted::Status => ("kvctl.compact.status/v1", "asking how compactions are going"),
+            Wanted::Status => ("kvctl.compact.status/v1", "fetching compaction status"),
         }
     }
 
@@ -46,7 +46,7 @@ impl Job for CompactView {
     }
 
     fn is_started(&self) -> bool {
-        // A small one may be done by now.
+        // A small compaction may already have finished.
         self.started_at_ms > 0
     }
 

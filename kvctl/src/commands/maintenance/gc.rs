@@ -6,7 +6,7 @@ use proto::v1::{GcReply, GcRequest, GcView};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-/// One node's tombstones, as scripts read it.
+/// One node's tombstone collection status in JSON output.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct GcJson {
     node: String,
@@ -27,7 +27,7 @@ impl Job for GcView {
     fn names(wanted: Wanted) -> (&'static str, &'static str) {
         match wanted {
             Wanted::Start => ("kvctl.gc.run/v1", "starting garbage collection"),
-            Wanted::Status => ("kvctl.gc.status/v1", "asking about tombstones"),
+            Wanted::Status => ("kvctl.gc.status/v1", "fetching tombstone collection status"),
         }
     }
 
@@ -69,13 +69,13 @@ impl Job for GcView {
         let mut table = Table::new(&[
             "NODE",
             "STATE",
-            "LAST WALK",
+            "LAST SCAN",
             "TOMBSTONES",
             "WAITING",
-            "REAPED",
+            "COLLECTED",
             "WHY OTHERS ARE KEPT",
         ])
-        .sparing(&["REAPED", "LAST WALK"]);
+        .sparing(&["COLLECTED", "LAST SCAN"]);
         for view in nodes {
             let why = match view.error.as_str() {
                 "" => Cell::from(view.stays.join("; ")),
@@ -95,12 +95,13 @@ impl Job for GcView {
     }
 }
 
-/// A number that a node told, if it could be asked.
+/// Formats a count, or returns `None` if the node could not be queried.
 fn known(view: &GcView, number: u64) -> Option<String> {
     (!is_unasked(view)).then(|| number.to_string())
 }
 
-/// A node that answers says when it began, if it fails.
+/// Returns whether the node could not be queried. A reachable node reports a start time even if its
+/// scan failed.
 fn is_unasked(view: &GcView) -> bool {
     view.started_at_ms == 0 && !view.error.is_empty()
 }

@@ -17,7 +17,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use std::time::Duration;
 
-/// What one node keeps for another, as scripts read it.
+/// The hints that one node stores for another, in JSON output.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct HintJson {
     node: String,
@@ -30,15 +30,15 @@ pub(crate) struct HintJson {
     error: Option<String>,
 }
 
-/// Which hints.
+/// A filter that selects hints.
 pub(crate) struct Which {
-    /// Who keeps them.
+    /// The node that stores the hints.
     pub(crate) node: Option<String>,
-    /// Whom they are for.
+    /// The node that the hints are destined for.
     pub(crate) target: Option<String>,
 }
 
-/// Does `action` with them, and says what is kept.
+/// Applies `action` to the selected hints and prints the pending hints.
 pub(crate) async fn run(
     settings: &Settings,
     connection: &Connection,
@@ -46,18 +46,19 @@ pub(crate) async fn run(
     which: Which,
 ) -> Result<Exit, Failure> {
     if action == HintAction::Drop && !settings.yes {
-        let what = "dropping hints needs a confirmation: the node they are for lacks these writes until repair finds them";
+        let what = "dropping hints requires confirmation: the target node will miss these writes until \
+             anti-entropy repairs them";
         return Err(Failure::new(Exit::Unconfirmed, "CONFIRMATION_NEEDED", what)
             .state("nothing was sent")
             .advice(advice::again(&assent(settings))));
     }
     if !matches!(action, HintAction::List | HintAction::Drop) {
-        if_protected(settings, "steering hints").await?;
+        if_protected(settings, "controlling hint delivery").await?;
     }
     let node = which.node.unwrap_or_default();
     let target = which.target.unwrap_or_default();
     let mut reply: HintsReply = connection
-        .call("asking for hints", Kind::Read, |_| {
+        .call("querying hints", Kind::Read, |_| {
             let (node, target) = (node.clone(), target.clone());
             HintsRequest { action: action.into(), node, target }
         })
@@ -135,7 +136,7 @@ fn rows(node: &NodeHints) -> Vec<Vec<Cell>> {
             hint.keys.to_string().into(),
             size(hint.bytes).into(),
             since.into(),
-            if hint.overflowed { "more is missing" } else { "" }.into(),
+            if hint.overflowed { "overflowed: some writes have no hints" } else { "" }.into(),
         ]
     };
     node.hints.iter().map(row).collect()

@@ -14,22 +14,22 @@ use proto::rpc::Rpc;
 use serde::Serialize;
 use std::time::Duration;
 
-/// What is wanted of a job.
+/// The action requested for a background job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Wanted {
     Start,
     Status,
 }
 
-/// What one node says of a job.
+/// One node's status for a background job.
 pub(crate) trait Job: Sized {
-    /// The same as scripts read it.
+    /// The JSON representation of the status.
     type Json: Serialize;
 
     /// The request that starts the job or reads its status.
     type Request: Rpc;
 
-    /// The schema of an answer, and what is being done, for the message of a failure.
+    /// Returns the output schema name and the description of the action for error messages.
     fn names(wanted: Wanted) -> (&'static str, &'static str);
 
     /// Builds the request for `node`, or for all nodes if the name is empty.
@@ -40,10 +40,10 @@ pub(crate) trait Job: Sized {
 
     fn node(&self) -> &str;
 
-    /// Whether it does the job now that it was asked to.
+    /// Returns whether the node started the job as requested.
     fn is_started(&self) -> bool;
 
-    /// Whether nothing is wrong with it.
+    /// Returns whether the job has found no problems.
     fn is_well(&self) -> bool;
 
     fn json(&self) -> Self::Json;
@@ -51,7 +51,7 @@ pub(crate) trait Job: Sized {
     fn table(nodes: &[Self], now_ms: u64) -> Table;
 }
 
-/// Does what is wanted and prints what each node says.
+/// Performs the action and prints each node's status.
 pub(crate) async fn run<J: Job>(
     settings: &Settings,
     connection: &Connection,
@@ -60,7 +60,7 @@ pub(crate) async fn run<J: Job>(
 ) -> Result<Exit, Failure> {
     let (schema, doing) = J::names(wanted);
     let node = node.unwrap_or_default();
-    // Started twice it is started once, so that it may be said again.
+    // Starting a job is idempotent, so it is retried like a read.
     let request = |_| J::request(wanted, node.clone());
     let mut nodes = J::nodes(connection.call(doing, Kind::Read, request).await?);
     natural::sort_by_name(&mut nodes, J::node);
@@ -79,12 +79,12 @@ pub(crate) async fn run<J: Job>(
     })
 }
 
-/// A moment; none for 0.
+/// Formats a timestamp, or returns `None` for 0.
 pub(crate) fn at(unix_ms: u64) -> Option<String> {
     (unix_ms > 0).then(|| rfc3339(unix_ms))
 }
 
-/// How long ago; `?` if that is not known.
+/// Formats the age of a timestamp, or `?` if it is unknown.
 pub(crate) fn age(unix_ms: u64, now_ms: u64) -> String {
     match unix_ms {
         0 => "?".into(),
@@ -92,7 +92,7 @@ pub(crate) fn age(unix_ms: u64, now_ms: u64) -> String {
     }
 }
 
-/// An error in words; none if there are none.
+/// Returns the text as a string, or `None` if it is empty.
 pub(crate) fn error(words: &str) -> Option<String> {
     Some(words.to_owned()).filter(|words| !words.is_empty())
 }

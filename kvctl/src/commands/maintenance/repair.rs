@@ -7,7 +7,7 @@ use proto::v1::{PairView, RepairReply, RepairRequest, RepairView};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-/// One node and those it compares with, as scripts read it.
+/// One node's anti-entropy status with each peer, in JSON output.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct RepairJson {
     node: String,
@@ -36,7 +36,7 @@ impl Job for RepairView {
     fn names(wanted: Wanted) -> (&'static str, &'static str) {
         match wanted {
             Wanted::Start => ("kvctl.repair.start/v1", "starting repair"),
-            Wanted::Status => ("kvctl.repair.status/v1", "asking how repair is going"),
+            Wanted::Status => ("kvctl.repair.status/v1", "fetching repair status"),
         }
     }
 

@@ -7,7 +7,7 @@ use proto::v1::{ScrubReply, ScrubRequest, ScrubView};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-/// One node's scrub, as scripts read it.
+/// One node's scrub status in JSON output.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct ScrubJson {
     node: String,
@@ -31,7 +31,7 @@ impl Job for ScrubView {
     fn names(wanted: Wanted) -> (&'static str, &'static str) {
         match wanted {
             Wanted::Start => ("kvctl.scrub.start/v1", "starting scrubs"),
-            Wanted::Status => ("kvctl.scrub.status/v1", "asking how scrubs are going"),
+            Wanted::Status => ("kvctl.scrub.status/v1", "fetching scrub status"),
         }
     }
 

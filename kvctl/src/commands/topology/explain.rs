@@ -12,7 +12,7 @@ use proto::v1::{Mode, QuorumMeaning};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-/// The meaning, as scripts read it.
+/// The JSON output of `quorum explain`.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct Explained {
     keyspace: String,
@@ -20,7 +20,7 @@ pub(crate) struct Explained {
     meaning: Meaning,
 }
 
-/// What is said of one thing.
+/// The explanation of one aspect of the quorum settings.
 #[derive(Clone, Debug, PartialEq, Eq, JsonSchema, Serialize)]
 struct Sentence {
     about: &'static str,
@@ -60,40 +60,42 @@ fn sentences(meaning: &QuorumMeaning, partitions: u32) -> Vec<Sentence> {
         count => format!("{count} nodes"),
     };
     let away = |needed: u32| match n.saturating_sub(needed) {
-        0 => "none of them may be away".to_owned(),
-        may => format!("{may} of them may be away"),
+        0 => "all replicas must be available".to_owned(),
+        may => format!("{may} of them may be unavailable"),
     };
     let mut put =
-        format!("is done when {} of the {n} have it on disk (W={w}): {}", nodes(w), away(w));
+        format!("succeeds once it is on disk on {} out of {n} (W={w}): {}", nodes(w), away(w));
     if is_sloppy {
-        put += ", unless others keep it for them meanwhile (sloppy)";
+        put += ", unless fallback nodes accept the write instead (sloppy)";
     }
     let last = match (r + w > n, is_sloppy) {
         (true, false) => {
-            format!("a get sees the last put that was done, since R+W={} is more than N={n}", r + w)
+            format!("a get sees the last successful put, because R+W={} is greater than N={n}", r + w)
         }
         (true, true) => format!(
-            "a get sees the last put that was done while the {n} can be reached; of one that others keep it may see the value before"
+            "a get sees the last successful put while all {n} replicas are reachable; after a \
+             put to fallback nodes, it may see an older value"
         ),
         (false, _) => {
-            format!("a get may miss the last put, since R+W={} is not more than N={n}", r + w)
+            format!("a get may miss the last put, because R+W={} is not greater than N={n}", r + w)
         }
     };
     let now = match (meaning.gets_fail, meaning.puts_fail) {
         (0, 0) => format!(
-            "all requests are served; gets go on with up to {} more down, puts with up to {}",
+            "all requests can be served; additional node failures tolerated: {} for gets, {} for \
+             puts",
             meaning.gets_survive, meaning.puts_survive
         ),
-        (gets, puts) => format!("gets fail in {gets} of {partitions} partitions, puts in {puts}"),
+        (gets, puts) => format!("gets fail in {gets} of {partitions} partitions, and puts in {puts}"),
     };
     let sentence = |about, text| Sentence { about, text };
     vec![
-        sentence("key", format!("is kept on {} (N={n})", nodes(n))),
+        sentence("key", format!("is stored on {} (N={n})", nodes(n))),
         sentence("put", put),
         sentence(
             "get",
             format!(
-                "is answered when {} of the {n} have been heard (R={r}): {}",
+                "returns after a response from {} out of {n} (R={r}): {}",
                 nodes(r),
                 away(r)
             ),
@@ -116,25 +118,27 @@ mod tests {
     #[test]
     fn what_a_get_sees_depends_on_r_w_and_the_mode() {
         let strict = said(3, 2, 2, Mode::Strict);
-        assert_eq!(strict[0], "is kept on 3 nodes (N=3)");
+        assert_eq!(strict[0], "is stored on 3 nodes (N=3)");
         assert_eq!(
             strict[1],
-            "is done when 2 nodes of the 3 have it on disk (W=2): 1 of them may be away"
+            "succeeds once it is on disk on 2 nodes out of 3 (W=2): 1 of them may be unavailable"
         );
         assert_eq!(
             strict[3],
-            "a get sees the last put that was done, since R+W=4 is more than N=3"
+            "a get sees the last successful put, because R+W=4 is greater than N=3"
         );
         let sloppy = said(3, 2, 3, Mode::Sloppy);
         assert!(sloppy[1].ends_with(
-            "none of them may be away, unless others keep it for them meanwhile (sloppy)"
+            "all replicas must be available, unless fallback nodes accept the write instead \
+             (sloppy)"
         ));
-        assert!(sloppy[3].contains("the value before"), "{}", sloppy[3]);
+        assert!(sloppy[3].contains("an older value"), "{}", sloppy[3]);
         let few = said(3, 1, 1, Mode::Strict);
-        assert_eq!(few[3], "a get may miss the last put, since R+W=2 is not more than N=3");
+        assert_eq!(few[3], "a get may miss the last put, because R+W=2 is not greater than N=3");
         assert_eq!(
             few[4],
-            "all requests are served; gets go on with up to 1 more down, puts with up to 0"
+            "all requests can be served; additional node failures tolerated: 1 for gets, 0 for \
+             puts"
         );
     }
 }

@@ -18,7 +18,7 @@ pub(crate) async fn run(settings: &Settings, args: Init) -> Result<Exit, Failure
     confirm(settings, question(&args, &request)).await?;
     let mut settings = settings.clone();
     if !settings.endpoints_typed {
-        // The first that answers makes the cluster; all must be reachable anyway.
+        // The first node that responds creates the cluster. All of them must be reachable anyway.
         settings.endpoints = request.members.iter().map(|m| m.address.clone()).collect();
     }
     let mut view = Connection::unacquainted(&settings)
@@ -52,7 +52,7 @@ fn request(args: &Init) -> Result<InitClusterRequest, Failure> {
     })
 }
 
-/// Nodes to be, with their zones and weights.
+/// Builds the new members from their names, addresses, zones and weights.
 pub(crate) fn members(
     named: &[(String, String)],
     zones: &[String],
@@ -69,7 +69,8 @@ pub(crate) fn members(
     Ok(named.iter().zip(zones.into_iter().zip(weights)).map(member).collect())
 }
 
-/// One value for each member: as many as there are, one for all, or the usual.
+/// Expands a flag's values to one per member. Accepts one value per member, a single value for all,
+/// or none for the default.
 fn for_each<T: Clone>(
     flag: &str,
     given: &[T],
@@ -81,7 +82,8 @@ fn for_each<T: Clone>(
         [one] => Ok(vec![one.clone(); members]),
         many if many.len() == members => Ok(many.to_vec()),
         many => Err(Failure::usage(format!(
-            "{flag} has {} values for {members} members; give one for each, or one for all",
+            "{flag} has {} values for {members} members; give one value per member, or a single \
+             value for all",
             many.len()
         ))),
     }
@@ -93,11 +95,11 @@ fn question(args: &Init, request: &InitClusterRequest) -> Question {
         let (name, address, weight) = (&member.name, &member.address, member.weight.max(1));
         format!("  {name}  {address}  zone {zone}  weight {weight}")
     };
-    let head = format!("cluster {} of {} nodes", args.name, request.members.len());
+    let head = format!("cluster {} with {} nodes", args.name, request.members.len());
     Question {
-        what: format!("making cluster {}", args.name),
+        what: format!("creating cluster {}", args.name),
         details: [head].into_iter().chain(request.members.iter().map(line)).collect(),
-        ask: "Make it?".to_owned(),
+        ask: "Create this cluster?".to_owned(),
     }
 }
 
@@ -109,7 +111,7 @@ mod tests {
 
     fn requested(line: &str) -> Result<InitClusterRequest, Failure> {
         let cli = Cli::try_parse_from(line.split(' ')).unwrap();
-        let Command::Cluster(Cluster::Init(args)) = cli.command else { panic!("not an init") };
+        let Command::Cluster(Cluster::Init(args)) = cli.command else { panic!("expected a cluster init command") };
         request(&args)
     }
 

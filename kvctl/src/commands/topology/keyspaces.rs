@@ -1,4 +1,4 @@
-//! `keyspaces list|show|create|delete`.
+//! `keyspaces list|show|create|delete`: manages keyspaces.
 
 use super::propose;
 use crate::args::{Policy, Propose};
@@ -18,7 +18,7 @@ use proto::v1::change::Change as Wanted;
 use proto::v1::{Conflicts, CreateKeyspaceRequest, Keyspace, KeyspaceView, Mode};
 use std::time::Duration;
 
-/// Copies of a key where nothing else is said.
+/// The default replication factor.
 const N: u32 = 3;
 
 pub(crate) async fn list(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
@@ -43,9 +43,9 @@ pub(crate) async fn show(
     let named = |found: &&KeyspaceView| name_of(found) == name;
     let Some(found) = view.keyspaces.iter().find(named) else {
         let known: Vec<&str> = view.keyspaces.iter().map(name_of).collect();
-        let what = format!("there is no keyspace {name}");
+        let what = format!("keyspace {name} does not exist");
         return Err(Failure::new(Exit::NotFound, "KEYSPACE_UNKNOWN", what).why(format!(
-            "cluster {} has: {}",
+            "cluster {} has these keyspaces: {}",
             view.name,
             known.join(", ")
         )));
@@ -84,7 +84,8 @@ pub(crate) async fn create(
     Ok(Exit::Ok)
 }
 
-/// Makes a keyspace as it is said. One that an earlier release made otherwise is a failure.
+/// Creates a keyspace. Fails if a node running an earlier release created it with different
+/// settings.
 pub(crate) async fn make(
     connection: &Connection,
     keyspace: &Keyspace,
@@ -102,11 +103,11 @@ pub(crate) async fn make(
     let newer = |it: &Keyspace| (it.group_by.clone(), it.ttl_max_ms);
     if keeps_siblings || newer(&made) != newer(keyspace) {
         let so = match keeps_siblings {
-            true => "keeps siblings",
-            false => "without groups of keys, and without a longest ttl",
+            true => "it keeps siblings instead of using last-write-wins",
+            false => "without key groups or a maximum TTL",
         };
-        let what = format!("keyspace {name} was made, but {so}");
-        let why = "the node that made it runs an earlier release, which knows no other way";
+        let what = format!("keyspace {name} was created, but {so}");
+        let why = "the node that created it runs an earlier release that does not support these settings";
         return Err(Failure::new(Exit::Partial, "KEYSPACE_OTHERWISE", what).why(why));
     }
     Ok(made)
@@ -137,9 +138,9 @@ fn policy_cells(keyspace: &Keyspace) -> Vec<Cell> {
     ]
 }
 
-/// What comes of its values: the last columns, as they came last.
+/// Returns the conflict, TTL and key group columns. They come last because they were added last.
 fn terms_cells(keyspace: &Keyspace) -> [Cell; 3] {
-    // A setting is shown exactly, even if that takes a smaller unit.
+    // Show a setting exactly, even if that requires a smaller unit.
     let time = |ttl_ms| {
         let short = duration::format(Duration::from_millis(ttl_ms));
         if duration::parse_ms(&short) == Some(ttl_ms) { short } else { proto::ttl::text(ttl_ms) }
@@ -152,7 +153,7 @@ fn terms_cells(keyspace: &Keyspace) -> [Cell; 3] {
     };
     let group_by = if keyspace.group_by.is_empty() { "-" } else { &keyspace.group_by };
     let conflicts = match keyspace.mode() {
-        Mode::Linearizable => "-", // there are none
+        Mode::Linearizable => "-", // linearizable keyspaces have no conflicts
         _ => conflicts_name(keyspace.conflicts()),
     };
     [conflicts.into(), ttl, group_by.into()]

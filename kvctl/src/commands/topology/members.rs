@@ -28,10 +28,10 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use std::time::{Duration, Instant};
 
-/// A wait says this often where it stands.
+/// Interval between progress messages while waiting.
 const NOTE_EVERY: Duration = Duration::from_secs(10);
 
-/// What a drained node has left, as scripts read it.
+/// A node's drain state and its remaining requests, in JSON output.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct Drained {
     node: String,
@@ -39,7 +39,7 @@ pub(crate) struct Drained {
     requests: u32,
 }
 
-/// What was waited for, as scripts read it.
+/// The JSON output of `nodes wait`.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct Waited {
     node: String,
@@ -110,7 +110,7 @@ pub(crate) async fn rebalance(
     propose::change(settings, connection, wanted, None, args.apply, args.throttle).await
 }
 
-/// The answer where no plan is worth making: the plan of no changes, and why.
+/// Prints an empty plan and the reason why no change is needed.
 async fn nothing_to_do(
     settings: &Settings,
     connection: &Connection,
@@ -123,7 +123,7 @@ async fn nothing_to_do(
     propose::decide(settings, connection, view, &plan, apply, None).await
 }
 
-/// Says so if every node is as near to its fair share as it has to be.
+/// Returns a message if every node is within `threshold` of its fair share.
 fn balanced(view: &ClusterView, threshold: f64) -> Option<String> {
     let far = |node: &NodeView| match node.fair_ratio {
         fair if fair > 0.0 => (node.share_ratio / fair - 1.0).abs(),
@@ -132,7 +132,7 @@ fn balanced(view: &ClusterView, threshold: f64) -> Option<String> {
     let worst = view.nodes.iter().max_by(|a, b| far(a).total_cmp(&far(b)))?;
     let off = far(worst);
     (off <= threshold).then(|| {
-        format!("no node is further from its fair share than {}: {:.1}%", worst.name, off * 100.0)
+        format!("the cluster is balanced; {} has the largest deviation from its fair share: {:.1}%", worst.name, off * 100.0)
     })
 }
 
@@ -149,7 +149,7 @@ pub(crate) async fn drain(
     let question = Question {
         what: format!("draining {}", args.node),
         details: details.into_iter().collect(),
-        ask: format!("Drain {} of {}?", args.node, view.name),
+        ask: format!("Drain {} in cluster {}?", args.node, view.name),
     };
     confirm(settings, question).await?;
     let mut requests = ask(connection, &args.node, true).await?.requests;
@@ -157,9 +157,9 @@ pub(crate) async fn drain(
     while args.wait && requests > 0 {
         if !poller.pause().await {
             let count = counted(u64::from(requests), "request");
-            let what = format!("{} still has {count} under way", args.node);
+            let what = format!("{} still has {count} in flight", args.node);
             return Err(Failure::new(Exit::TimedOut, "WAIT_TIMED_OUT", what)
-                .state("it takes no new requests, and finishes these")
+                .state("the node rejects new requests and is finishing the remaining ones")
                 .advice(format!("kvctl nodes drain {} --wait --yes", quoted(&args.node))));
         }
         let reply = ask(connection, &args.node, true).await;
@@ -180,7 +180,7 @@ pub(crate) async fn undrain(
     let question = Question {
         what: format!("undraining {node}"),
         details: Vec::new(),
-        ask: format!("Let {node} of {} take client requests again?", view.name),
+        ask: format!("Allow {node} in cluster {} to accept client requests again?", view.name),
     };
     confirm(settings, question).await?;
     let requests = ask(connection, &node, false).await?.requests;
@@ -189,7 +189,7 @@ pub(crate) async fn undrain(
 
 async fn ask(connection: &Connection, node: &str, on: bool) -> Result<DrainReply, Failure> {
     let doing = if on { "draining" } else { "undraining" };
-    // Draining twice is draining once, so it may be said again.
+    // Draining is idempotent, so it is retried like a read.
     connection
         .call(&format!("{doing} {node}"), Kind::Read, |_| DrainRequest {
             node: node.to_owned(),
@@ -226,7 +226,7 @@ pub(crate) async fn wait(
     let mut noted = start;
     loop {
         let view = fresh_view::view(connection).await;
-        let mut missing = "no node answers".to_owned();
+        let mut missing = "no node is responding".to_owned();
         if let Some(view) = poller.bear(connection, view).await? {
             match lacks(&view, &args)? {
                 None => return print_waited(settings, &view, args, start.elapsed()),
@@ -245,16 +245,16 @@ pub(crate) async fn wait(
             let what = format!("{} is not {} after {limit}", args.node, target_name(args.target));
             return Err(Failure::new(Exit::TimedOut, "WAIT_TIMED_OUT", what)
                 .why(missing)
-                .advice(format!("a longer --timeout\nkvctl nodes show {}", quoted(&args.node))));
+                .advice(format!("increase --timeout\nkvctl nodes show {}", quoted(&args.node))));
         }
     }
 }
 
-/// What is still lacking; none: it is as it was waited for.
+/// Returns the reason why the wait condition is not met yet, or `None` if it is met.
 fn lacks(view: &ClusterView, args: &WaitNode) -> Result<Option<String>, Failure> {
     if args.target == WaitFor::Left {
         let there = view.nodes.iter().any(|node| node.name == args.node);
-        return Ok(there.then(|| "is in the cluster".to_owned()));
+        return Ok(there.then(|| "is still in the cluster".to_owned()));
     }
     let node = nodes::find(view, &args.node)?;
     Ok(match args.target {
@@ -263,7 +263,8 @@ fn lacks(view: &ClusterView, args: &WaitNode) -> Result<Option<String>, Failure>
     })
 }
 
-/// Whether it may be the viewpoint alone that does not reach it.
+/// Returns whether a node is considered up but silent, in which case only the connected node may be
+/// unable to reach it.
 fn is_up_for_others(view: &ClusterView, name: &str) -> bool {
     let mut nodes = view.nodes.iter().filter(|node| node.name == name);
     nodes.any(|node| node.state() == NodeState::Up && !node.silent.is_empty())
@@ -285,28 +286,29 @@ fn not_in_sync(view: &ClusterView, node: &NodeView) -> Option<String> {
         return Some(format!("is {membership}"));
     }
     if node.stats.as_ref().is_some_and(|stats| stats.lost_data) {
-        return Some("lost data, and is not level yet".to_owned());
+        return Some("lost data and is not in sync yet".to_owned());
     }
-    // Who does not answer may keep something for it, and who has no link to it can do without it no
-    // other node.
+    // An unresponsive node may hold hints for this node. A node without a connection to this node
+    // cannot tolerate the loss of another node.
     if let Some(words) = fresh_view::doubt(view).or_else(|| unlinked(view, node)) {
         return Some(words);
     }
     match &node.lag {
         Some(lag) if lag.since_ms > 0 => {
             let age = view.observed_at_ms.saturating_sub(lag.since_ms);
-            Some(format!("lags {}", duration::format(Duration::from_millis(age))))
+            Some(format!("lags by {}", duration::format(Duration::from_millis(age))))
         }
         Some(lag) if lag::is_known(lag) => None,
-        _ => Some("may lack writes".to_owned()),
+        _ => Some("may be missing writes".to_owned()),
     }
 }
 
-/// Which two nodes, this one and another that is up, cannot send each other requests yet.
+/// Describes a missing connection, in either direction, between this node and another node that is
+/// up.
 fn unlinked(view: &ClusterView, node: &NodeView) -> Option<String> {
     let says_no = |of: &NodeView, by: &NodeView| {
         let said = of.seen_by.iter().find(|said| said.node == by.name);
-        said.is_some_and(|said| said.since_ms > 0 && !said.linked) // 0: it was not heard
+        said.is_some_and(|said| said.since_ms > 0 && !said.linked) // 0 means that it has not reported
     };
     let others = view.nodes.iter().filter(|other| other.name != node.name);
     let mut up = others.filter(|other| other.state() == NodeState::Up);
@@ -336,7 +338,7 @@ fn print_waited(
         WaitFor::InSync => "in_sync",
         WaitFor::Left => "left",
     };
-    let mut table = Table::new(&["NODE", "IS", "WAITED"]);
+    let mut table = Table::new(&["NODE", "STATE", "WAITED"]);
     let state = target_name(args.target);
     table.row(vec![args.node.as_str().into(), state.into(), duration::format(waited).into()]);
     let names = vec![args.node.clone()];
@@ -376,9 +378,9 @@ mod tests {
         let node = |lag| NodeView { state: up, membership: member, lag, ..Default::default() };
         let missing = |node| lacking(node, WaitFor::InSync);
         assert_eq!(missing(node(lag(0, &[]))), None);
-        assert_eq!(missing(node(lag(50_000, &[]))).unwrap(), "lags 10s");
-        assert_eq!(missing(node(lag(0, &["n2"]))).unwrap(), "may lack writes");
-        assert_eq!(missing(node(None)).unwrap(), "may lack writes");
+        assert_eq!(missing(node(lag(50_000, &[]))).unwrap(), "lags by 10s");
+        assert_eq!(missing(node(lag(0, &["n2"]))).unwrap(), "may be missing writes");
+        assert_eq!(missing(node(None)).unwrap(), "may be missing writes");
         let joining = Membership::Joining as i32;
         let joining = NodeView { membership: joining, ..node(lag(0, &[])) };
         assert_eq!(missing(joining.clone()).unwrap(), "is joining");

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 const SCHEMA: &str = "kvctl.ops.show/v1";
 
-/// Prints one operation as the answer of the command.
+/// Prints one operation as the command's result.
 pub(crate) fn print_one(settings: &Settings, view: &ClusterView, op: &Op) -> Result<(), Failure> {
     if settings.format == Format::Tsv {
         return output::write(table(settings, std::slice::from_ref(op)).tsv().as_bytes());
@@ -34,7 +34,7 @@ pub(crate) fn print_one(settings: &Settings, view: &ClusterView, op: &Op) -> Res
     answer.print(settings)
 }
 
-/// Prints an operation that is not waited for: to people only what they need to find it again.
+/// Prints an operation that the command does not wait for. Human-readable output is only its ID.
 pub(crate) fn print_started(
     settings: &Settings,
     view: &ClusterView,
@@ -46,10 +46,10 @@ pub(crate) fn print_started(
     }
 }
 
-/// A row for each.
+/// Builds a table with one row per operation.
 pub(crate) fn table(settings: &Settings, ops: &[Op]) -> Table {
     let mut table = Table::new(&[
-        "OP", "STATE", "WHAT", "DONE", "COPIES", "DATA", "RATE", "ETA", "STUCK", "BY", "AGE",
+        "OP", "STATE", "CHANGES", "DONE", "COPIES", "DATA", "RATE", "ETA", "STUCK", "BY", "AGE",
         "+NAMED", "+CLOSED",
     ])
     .sparing(&["BY", "RATE", "DATA", "COPIES", "AGE", "ETA"]);
@@ -81,7 +81,7 @@ pub(crate) fn table(settings: &Settings, ops: &[Op]) -> Table {
     table
 }
 
-/// What it changes: its first line, and how many there are besides.
+/// Summarizes an operation as its first change and the number of further changes.
 fn what(op: &Op) -> String {
     let first = op.lines.first().cloned().unwrap_or_default();
     match op.lines.len() {

@@ -52,7 +52,7 @@ async fn list(settings: &Settings, connection: &Connection) -> Result<Exit, Fail
     Ok(Exit::Ok)
 }
 
-/// Does `action` with one operation, and shows it.
+/// Applies `action` to one operation and prints the operation.
 async fn steer(
     settings: &Settings,
     connection: &Connection,
@@ -61,12 +61,12 @@ async fn steer(
     rate: Option<u64>,
 ) -> Result<Exit, Failure> {
     if action != OpsAction::List {
-        if_protected(settings, &format!("steering {op}")).await?;
+        if_protected(settings, &format!("controlling {op}")).await?;
     }
     let reply = ask(connection, action, op, rate).await?;
     let op = first(reply, op)?;
     if action != OpsAction::List && op.state() == OpState::Done {
-        note(settings, &format!("{} is done: nothing was changed", op.id));
+        note(settings, &format!("{} has already finished; nothing was changed", op.id));
     }
     let view = connection.view().await?;
     print_one(settings, &view, &op)?;

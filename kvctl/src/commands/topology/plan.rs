@@ -21,7 +21,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 
-/// One way in which the cluster is not as declared.
+/// One difference between the cluster and the topology file.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct DifferenceJson {
     words: String,
@@ -73,7 +73,7 @@ async fn create(
     Ok(Exit::Ok)
 }
 
-/// The cluster is not asked about changes that there are none of.
+/// Creates a plan for the changes, without contacting the cluster if there are none.
 async fn made(
     connection: &Connection,
     view: &ClusterView,
@@ -123,7 +123,7 @@ async fn diff(
     };
     let for_people = matches!(settings.format, Format::Table | Format::Wide | Format::Raw);
     match found.is_empty() && for_people {
-        true => note(settings, &format!("cluster {} is as declared", view.name)),
+        true => note(settings, &format!("cluster {} matches the topology file", view.name)),
         false => answer.print(settings)?,
     }
     Ok(if exit_code && !found.is_empty() { Exit::No } else { Exit::Ok })
@@ -144,10 +144,11 @@ async fn apply(
     propose::decide(settings, connection, &view, &kept.plan, &apply, None).await
 }
 
-/// Only a plan is removed, whatever the name on the command line.
+/// Deletes a plan file. The file is parsed first, so that no other kind of file can be deleted by
+/// mistake.
 fn discard(settings: &Settings, file: &Path) -> Result<Exit, Failure> {
     let kept = Kept::read(file)?;
     std::fs::remove_file(file).map_err(|error| Failure::file(file, &error))?;
-    note(settings, &format!("plan {} is discarded", kept.plan.short_name()));
+    note(settings, &format!("discarded plan {}", kept.plan.short_name()));
     Ok(Exit::Ok)
 }

@@ -11,16 +11,16 @@ use proto::format::percent;
 use proto::plan::{becomes, facts, losses, moves, node_row, nodes_by_change};
 use proto::v1::{self, ClusterView, PlanNode};
 
-/// Nodes in the plain table; those that change most come first.
+/// Maximum number of nodes in the default table. The nodes that change most come first.
 const NODES_SHOWN: usize = 12;
 
-/// A plan in its envelope.
+/// Wraps a plan in the standard JSON envelope.
 pub(crate) fn envelope<'a>(view: &ClusterView, plan: &'a Plan) -> Envelope<&'a Plan> {
     let ring = Some(plan.base.ring.clone());
     Envelope { ring, ..Envelope::of_view(SCHEMA, view, plan) }
 }
 
-/// Prints a plan as the answer of the command.
+/// Prints a plan as the command's result.
 pub(crate) fn print(
     settings: &Settings,
     envelope: &Envelope<&Plan>,
@@ -34,7 +34,7 @@ pub(crate) fn print(
             let nodes: Vec<&PlanNode> = summary.nodes.iter().collect();
             output::write(table(settings, &nodes).tsv().as_bytes())
         }
-        Format::Name if plan.digest.is_empty() => Ok(()), // of no changes
+        Format::Name if plan.digest.is_empty() => Ok(()), // an empty plan has no name
         Format::Name => output::write(format!("{}\n", plan.short_name()).as_bytes()),
         Format::Table | Format::Wide | Format::Raw | Format::Svg => {
             output::write(text(settings, plan, cluster, settings.stdout).as_bytes())
@@ -42,12 +42,13 @@ pub(crate) fn print(
     }
 }
 
-/// A plan for people.
+/// Renders a plan as human-readable text.
 pub(crate) fn text(settings: &Settings, plan: &Plan, cluster: &str, stream: Stream) -> String {
     let (cluster, ring) = (printable(cluster), printable(&plan.base.ring));
     if plan.lines.is_empty() {
         return format!(
-            "nothing to change: cluster {cluster} on ring {ring} is already as wanted\n"
+            "nothing to change: cluster {cluster} on ring {ring} is already in the requested \
+             state\n"
         );
     }
     let name = printable(plan.short_name());
@@ -73,7 +74,7 @@ pub(crate) fn text(settings: &Settings, plan: &Plan, cluster: &str, stream: Stre
     text + &nodes(settings, &summary, stream)
 }
 
-/// What applying another plan in place of one would do otherwise.
+/// Describes how the effects of the plan `now` differ from those of the plan `was`.
 pub(crate) fn differences(was: &Plan, now: &Plan) -> Vec<String> {
     let mut lines = Vec::new();
     let mut differ = |what: &str, was: String, now: String| {
@@ -90,7 +91,7 @@ pub(crate) fn differences(was: &Plan, now: &Plan) -> Vec<String> {
     differ("changes", words(&was.lines), words(&now.lines));
     differ("lost", words(&losses(&old)), words(&losses(&new)));
     differ(
-        "live copies at least",
+        "minimum live copies",
         was.min_live_copies.to_string(),
         now.min_live_copies.to_string(),
     );
@@ -150,7 +151,7 @@ fn table(settings: &Settings, nodes: &[&PlanNode]) -> Table {
 }
 
 fn held_after(node: &Node) -> String {
-    format!("{} of all, {} copies", percent(node.share_ratio_after), node.copies_after)
+    format!("{} share, {} copies", percent(node.share_ratio_after), node.copies_after)
 }
 
 #[cfg(test)]
@@ -178,7 +179,7 @@ plan 9f9f9f9f for prod on ring 118 (nothing changed yet)
   safety   data would be LOST, see below; zones stay distinct; peak disk 63%
   time     about 26m03s at 60.0 MiB/s
   ▲ n10 stays 12% above its share
-  ✖ lost with n7 in logs: 2 partitions of which no live copy is left, 5 partitions of which it alone may have the latest writes
+  ✖ data lost with n7 in logs: 2 partitions with no live copy left, 5 partitions whose latest writes may exist only on that node
 NODE  SHARE        COPIES   DATA AFTER  DISK AFTER
 n7    8.3% → 0     32 → 0   0 B         ?
 n13   0 → 6.5%     0 → 25   25.0 GiB    25%
@@ -194,7 +195,7 @@ n1    8.3%         32       32.0 GiB    32%
     fn what_is_said_to_be_safe_is_not_denied_below() {
         let safe = Plan { losses: Vec::new(), forces: Vec::new(), ..sample() };
         assert_eq!(safety(&safe), "live copies never drop; zones stay distinct; peak disk 63%");
-        // A keyspace that goes is lost, though no node is.
+        // Dropping a keyspace loses data even though no node is lost.
         let dropped = Plan { losses: Vec::new(), ..sample() };
         assert!(safety(&dropped).starts_with("data would be LOST, see below; "));
         let zones = |zones: &[(&str, &str)]| {
@@ -208,7 +209,7 @@ n1    8.3%         32       32.0 GiB    32%
         };
         assert_eq!(zones(&[("a", "a"), ("b", "b"), ("c", "")]), "; copies in 2 zones instead of 3");
         assert_eq!(zones(&[("a", "a"), ("b", "a")]), "; copies in 1 zone instead of 2");
-        // There are others: copies are in three all the same.
+        // Three zones remain, so the replicas still span three zones.
         let four = [("a", "a"), ("b", "b"), ("c", "c"), ("d", "")];
         assert_eq!(zones(&four), "; zones stay distinct");
     }
@@ -217,7 +218,7 @@ n1    8.3%         32       32.0 GiB    32%
     fn a_plan_of_nothing_says_so() {
         let plan = Plan { lines: Vec::new(), ..sample() };
         let said = text(&settings(false), &plan, "prod", Stream::default());
-        assert_eq!(said, "nothing to change: cluster prod on ring 118 is already as wanted\n");
+        assert_eq!(said, "nothing to change: cluster prod on ring 118 is already in the requested state\n");
     }
 
     #[test]
@@ -233,8 +234,8 @@ n1    8.3%         32       32.0 GiB    32%
             [
                 "ring: was 118; now 119",
                 "moves: was 77 of 384 copies, 91.6 GiB; now 70 of 384 copies, 91.6 GiB",
-                "n7: was 0.0% of all, 0 copies; now not in the plan",
-                "n10: was 6.8% of all, 26 copies; now 6.8% of all, 27 copies",
+                "n7: was 0.0% share, 0 copies; now not in the plan",
+                "n10: was 6.8% share, 26 copies; now 6.8% share, 27 copies",
             ]
         );
     }

@@ -20,10 +20,10 @@ use proto::v1::change::Change as Wanted;
 use proto::v1::{self, ApplyPlanRequest, ClusterView, MakePlanRequest, Op, OpState, OpsAction};
 use std::io::{self, Write};
 
-/// Longest name of who asks that the cluster takes, bytes.
+/// Maximum length in bytes of the requester name that the cluster accepts.
 const BY_BYTES_MAX: usize = 64;
 
-/// Makes changes, if that is what is wanted once the plan is seen.
+/// Plans the changes and applies the plan if the user confirms it.
 pub(crate) async fn propose(
     settings: &Settings,
     connection: &Connection,
@@ -35,8 +35,8 @@ pub(crate) async fn propose(
     change(settings, connection, wanted, kept, apply, None).await
 }
 
-/// The same with all there is to say: changes of an earlier plan that come first, and a bound on
-/// what each node receives.
+/// Plans and applies changes like [`propose`], with an optional saved plan whose changes come first
+/// and an optional per-node transfer rate limit.
 pub(crate) async fn change(
     settings: &Settings,
     connection: &Connection,
@@ -59,8 +59,8 @@ pub(crate) async fn change(
     decide(settings, connection, &view, &plan, &apply, throttle).await
 }
 
-/// Waits for the operation of this name, if there is one: a command that is said again, its plan
-/// made anew, would find its own change made and refuse it.
+/// Waits for the operation named by `--op-id`, if it exists. Otherwise a repeated command would
+/// create a new plan, find its change already applied, and fail.
 pub(crate) async fn attach(
     settings: &Settings,
     connection: &Connection,
@@ -72,22 +72,22 @@ pub(crate) async fn attach(
     let Some(op) = op_calls::find(connection, name).await? else {
         return Ok(None);
     };
-    note(settings, &format!("{name} is already {}: nothing was started", op.id));
+    note(settings, &format!("{name} already exists as {}; no new operation was started", op.id));
     let view = connection.view().await?;
     finish(settings, connection, &view, op, apply).await.map(Some)
 }
 
-/// Asks the cluster what changes would do.
+/// Asks the cluster to create a plan for the changes.
 pub(crate) async fn make(
     connection: &Connection,
     changes: Vec<v1::Change>,
 ) -> Result<Plan, Failure> {
     let request = MakePlanRequest { changes };
-    let plan = connection.call("making a plan", Kind::Read, |_| request.clone()).await?;
+    let plan = connection.call("creating a plan", Kind::Read, |_| request.clone()).await?;
     Plan::of_wire(&plan)
 }
 
-/// Shows a plan, and applies it if that is confirmed.
+/// Shows a plan and applies it if the user confirms.
 pub(crate) async fn decide(
     settings: &Settings,
     connection: &Connection,
@@ -109,12 +109,13 @@ pub(crate) async fn decide(
     let exit = finish(settings, connection, view, op, apply).await?;
     if exit == Exit::Ok && !apply.no_wait && plan.changes.iter().all(Change::can_be_undone) {
         let undo = format!("kvctl plan create --undo {id} --out {id}-undo.json");
-        note(settings, &format!("to change it back: {undo}"));
+        note(settings, &format!("to revert it: {undo}"));
     }
     Ok(exit)
 }
 
-/// Goes on only if somebody who has seen the plan says so, and what it loses is forced by name.
+/// Shows the plan and succeeds only if the user confirms it and has forced every failing safety
+/// check by name.
 async fn agree(
     settings: &Settings,
     cluster: &str,
@@ -122,7 +123,7 @@ async fn agree(
     apply: &Apply,
 ) -> Result<(), Failure> {
     let will_ask = !settings.yes && !settings.unattended;
-    // Scripts find it in the error, whose one line must stay the only one.
+    // In JSON mode the plan is included in the error, which must remain the only line on stderr.
     if will_ask || !(settings.quiet || settings.format.is_json()) {
         let text = plan_view::text(settings, plan, cluster, settings.stderr);
         let _ = write!(io::stderr(), "{text}");
@@ -150,14 +151,15 @@ fn forced(plan: &Plan, apply: &Apply) -> Result<(), Failure> {
         return Ok(());
     }
     let missing = missing.join(",");
-    let what = format!("the plan does not pass: {missing}");
+    let what = format!("the plan fails these safety checks: {missing}");
     Err(Failure::new(Exit::Refused, "PLAN_REFUSED", what)
         .state("nothing was changed")
         .advice(advice::again(&format!("--force={missing}")))
         .field("force", missing.into()))
 }
 
-/// Applies a plan. It always has a name, so that it can be said again after a lost connection.
+/// Applies a plan. The operation always has a name, so that the request can be retried safely after
+/// a lost connection.
 async fn send(connection: &Connection, plan: &Plan, apply: &Apply) -> Result<Op, Failure> {
     let op_id = match &apply.op_id {
         Some(name) => name.clone(),
@@ -173,9 +175,10 @@ async fn send(connection: &Connection, plan: &Plan, apply: &Apply) -> Result<Op,
     let applied = connection.call("applying the plan", Kind::Write, |_| request.clone()).await;
     match applied {
         Ok(op) => Ok(op),
-        // First: a plan that one node took and did not say so is stale on the next.
+        // Check this first: if one node applied the plan without responding, the next node reports
+        // it as stale.
         Err(failure) if failure.is_outcome_unknown() => Err(failure
-            .state("the cluster may have taken the plan, although it did not say so")
+            .state("the cluster may have applied the plan, but did not confirm it")
             .advice(format!("kvctl ops show {}", quoted(&op_id)))),
         Err(failure) if failure.code() == "PLAN_STALE" => {
             Err(stale(connection, plan, failure).await)
@@ -184,32 +187,33 @@ async fn send(connection: &Connection, plan: &Plan, apply: &Apply) -> Result<Op,
     }
 }
 
-/// A plan that is no more what would be done: says how what would be done now differs.
+/// Extends the error for a stale plan with the differences from a newly created plan.
 async fn stale(connection: &Connection, plan: &Plan, failure: Failure) -> Failure {
     let failure =
-        failure.state("nothing was changed").advice("look at what differs, and plan again");
+        failure.state("nothing was changed").advice("review the differences and create a new plan");
     let anew = match plan.wire_changes() {
         Ok(changes) => make(connection, changes).await,
         Err(unknown) => Err(unknown),
     };
     let lines = match anew {
         Ok(now) if now.digest == plan.digest => {
-            vec!["planned again, it is the same: what was in the way is gone".to_owned()]
+            vec!["a new plan would be identical; the conflict no longer exists".to_owned()]
         }
         Ok(now) => plan_view::differences(plan, &now),
-        Err(why) => vec![format!("planned again, it fails: {why}")],
+        Err(why) => vec![format!("creating a new plan failed: {why}")],
     };
     failure.field("differences", lines.clone().into()).lines(lines)
 }
 
-/// Bounds what each node receives. The operation goes on if that fails, and so does the command.
+/// Limits each node's inbound transfer rate. If that fails, the operation and the command both
+/// continue.
 async fn bound(settings: &Settings, connection: &Connection, op: &Op, rate: u64) {
     if let Err(failure) = op_calls::ask(connection, OpsAction::Throttle, &op.id, Some(rate)).await {
-        note(settings, &format!("warning: {} runs without the rate limit: {failure}", op.id));
+        note(settings, &format!("warning: {} is running without the rate limit: {failure}", op.id));
     }
 }
 
-/// Waits for an applied plan, unless that is not wanted, and says what became of it.
+/// Waits for an applied plan unless `--no-wait` is given, and prints the operation.
 async fn finish(
     settings: &Settings,
     connection: &Connection,
@@ -226,7 +230,7 @@ async fn finish(
     Ok(exit_of(&ended))
 }
 
-/// How a command that waited for an operation ends.
+/// Returns the exit code for a command that waited for an operation.
 pub(crate) fn exit_of(ended: &Op) -> Exit {
     if ended.state() == OpState::Cancelled { Exit::No } else { Exit::Ok }
 }
@@ -237,7 +241,7 @@ fn a_name() -> Result<String, Failure> {
     Ok(format!("{MADE_UP}{}", hex(&random)))
 }
 
-/// `user@host`, for the cluster's log.
+/// Returns `user@host` for the cluster's audit log.
 fn who() -> String {
     let env = filled(|name| std::env::var(name).ok());
     let user = env("USER").or_else(|| env("LOGNAME")).unwrap_or_else(|| "unknown".to_owned());

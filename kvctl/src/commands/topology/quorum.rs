@@ -109,10 +109,10 @@ async fn set(
     propose::propose(settings, connection, vec![Wanted::SetKeyspace(set)], propose).await
 }
 
-/// Between the parts of a comparison.
+/// Separator between the parts of a comparison.
 const PART: &str = "   ";
 
-/// What changes from one quorum to another, in one line.
+/// Describes the differences between two quorum settings on one line.
 fn compared(
     settings: &Settings,
     now: &QuorumMeaning,
@@ -137,7 +137,7 @@ fn compared(
     parts.join(PART)
 }
 
-/// Whether a get is sure to see the last put that was acknowledged.
+/// Describes whether a get is guaranteed to see the last acknowledged put.
 fn reads(meaning: &QuorumMeaning) -> &'static str {
     match meaning.mode() {
         _ if meaning.overlaps => "see the last write",
@@ -146,7 +146,8 @@ fn reads(meaning: &QuorumMeaning) -> &'static str {
     }
 }
 
-/// `W3 strict`: of N, R and W only what the other has otherwise; all if nothing differs.
+/// Formats the settings that differ from `other`, such as `W3 strict`, or all of them if none
+/// differs.
 fn quorum(one: &QuorumMeaning, other: &QuorumMeaning) -> String {
     let numbers = [('N', one.n, other.n), ('R', one.r, other.r), ('W', one.w, other.w)];
     let same = numbers.iter().all(|(_, one, other)| one == other);

@@ -19,10 +19,10 @@ use proto::v1::{Op, OpState};
 use std::io::{self, IsTerminal, Write};
 use std::time::{Duration, Instant};
 
-/// Moves named under the bar at most.
+/// Maximum number of transfers listed under the progress bar.
 const MOVES_SHOWN: usize = 3;
 
-/// Waits until an operation is over and gives it as it is then.
+/// Waits until an operation has ended and returns its final state.
 pub(crate) async fn follow(
     settings: &Settings,
     connection: &Connection,
@@ -33,7 +33,7 @@ pub(crate) async fn follow(
         return Ok(op);
     }
     let again = format!("kvctl ops wait {}", op.id);
-    settings.parting.set(format!("{} goes on; to wait for it again: {again}", op.id));
+    settings.parting.set(format!("{} is still running; to wait for it again: {again}", op.id));
     let mut shown = Shown::new(settings, &op);
     let mut poller = Poller::new(settings.wait_timeout);
     let mut stall = Stall::new(&op);
@@ -55,13 +55,14 @@ pub(crate) async fn follow(
     Ok(op)
 }
 
-/// Since when nothing has got on.
+/// Tracks how long an operation has gone without progress.
 struct Stall {
     mark: Mark,
     since: Instant,
 }
 
-/// What changes whenever an operation gets on, be it by a page of one copy.
+/// A snapshot of the counters that change whenever an operation makes progress, even by a single
+/// page.
 #[derive(PartialEq)]
 struct Mark {
     state: i32,
@@ -101,7 +102,7 @@ impl Stall {
     }
 }
 
-/// How the wait is shown.
+/// The progress display for a wait.
 enum Shown {
     Bar(ProgressBar),
     Lines(LineThrottle),
@@ -118,7 +119,7 @@ impl Shown {
         }
         note(
             settings,
-            &format!("{} is under way; to wait for it elsewhere: kvctl ops wait {0}", op.id),
+            &format!("{} is in progress; to wait for it from elsewhere: kvctl ops wait {0}", op.id),
         );
         if op.state() == OpState::Paused {
             note(settings, &op_view::paused(op));
@@ -152,7 +153,7 @@ impl Shown {
 }
 
 impl Drop for Shown {
-    /// What is said next must not be written into the bar.
+    /// Clears the bar so that later output does not overwrite it.
     fn drop(&mut self) {
         self.end();
     }
@@ -160,7 +161,7 @@ impl Drop for Shown {
 
 fn bar(settings: &Settings, id: &str) -> ProgressBar {
     let bar = ProgressBar::new(100);
-    // Braces in an id would be read as a field.
+    // Braces in an ID would be parsed as a template field.
     let id = printable(id).replace(['{', '}'], "");
     let template = format!("{id} {{bar:32}} {{percent:>3}}%  {{msg}}\n        {{prefix}}");
     if let Ok(style) = ProgressStyle::with_template(&template) {
@@ -182,7 +183,7 @@ fn message(settings: &Settings, op: &Op) -> String {
     }
 }
 
-/// The moves under way, and what Ctrl-C does.
+/// Formats the line under the progress bar, with the active transfers and the effect of Ctrl-C.
 fn below(settings: &Settings, op: &Op) -> String {
     let arrow = if settings.ascii { "->" } else { "→" };
     let moves = op.pairs.iter().flat_map(|pair| {
@@ -191,13 +192,13 @@ fn below(settings: &Settings, op: &Op) -> String {
         pair.moving.iter().map(words)
     });
     let mut parts: Vec<String> = moves.take(MOVES_SHOWN).collect();
-    parts.push("^C stops waiting, the operation goes on".to_owned());
+    parts.push("^C stops waiting; the operation continues".to_owned());
     parts.join("   ")
 }
 
 fn timed_out(settings: &Settings, op: &Op) -> Failure {
     let limit = settings.wait_timeout.unwrap_or_default();
-    let what = format!("{} is not done after {}", op.id, duration::format(limit));
+    let what = format!("{} did not finish within {}", op.id, duration::format(limit));
     detached(Failure::new(Exit::TimedOut, "WAIT_TIMED_OUT", what).why(op_view::line(op)), op)
 }
 
@@ -212,10 +213,10 @@ fn stalled(settings: &Settings, op: &Op, limit: Duration) -> Failure {
     detached(failure, op)
 }
 
-/// A wait that ended before the operation did.
+/// Adds context to the error for a wait that ended before the operation did.
 fn detached(failure: Failure, op: &Op) -> Failure {
     failure
-        .state("the operation goes on in the cluster")
+        .state("the operation continues in the cluster")
         .advice(format!("kvctl ops wait {0}\nkvctl ops show {0}", op.id))
         .field("op", op.id.clone().into())
 }

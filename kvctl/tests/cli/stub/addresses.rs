@@ -1,28 +1,30 @@
-//! Addresses where there is no node, or something that behaves like none.
+//! Addresses with no node, or with a server that does not behave like one.
 
 use std::io::{Read, Write};
 use std::sync::LazyLock;
 use std::time::Duration;
 use tokio::net::TcpSocket;
 
-/// An address that refuses connections. This process holds the port, so nothing else can listen there.
+/// Returns an address that refuses connections. This process holds the port, so nothing else can
+/// listen on it.
 pub(crate) fn nowhere() -> &'static str {
     static PORT: LazyLock<(TcpSocket, String)> = LazyLock::new(held_port);
     &PORT.1
 }
 
-/// What a server says first: settings, all as usual.
+/// An empty HTTP/2 SETTINGS frame, which is the first thing that a server sends.
 const SETTINGS: &[u8] = &[0, 0, 0, 4, 0, 0, 0, 0, 0];
 
-/// An address where HTTP/2 is spoken, and nothing more said than that.
+/// Returns the address of a server that starts an HTTP/2 connection and then never responds.
 pub(crate) fn says_nothing() -> String {
     speaks_first(|_| std::thread::sleep(Duration::from_secs(60)))
 }
 
-/// An address where HTTP/2 is spoken, and hung up on the first request.
+/// Returns the address of a server that starts an HTTP/2 connection and closes it on the first
+/// request.
 pub(crate) fn hangs_up() -> String {
     speaks_first(|mut stream| {
-        // The preface, then what the client wants.
+        // Read the client preface and the start of the request.
         let mut heard = 0;
         while let Ok(read @ 1..) = stream.read(&mut [0; 1024]) {
             heard += read;
@@ -34,15 +36,16 @@ pub(crate) fn hangs_up() -> String {
     })
 }
 
-/// An address where somebody takes connections, says this to who comes, and hangs up if it was
-/// anything.
+/// Returns the address of a server that sends `reply` to every client, and then closes the
+/// connection unless `reply` is empty.
 pub(crate) fn says(words: &'static [u8]) -> String {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     std::thread::spawn(move || {
         let mut held = Vec::new();
         for mut stream in listener.incoming().map_while(Result::ok) {
-            // Unread words would have the end of the connection take ours along.
+            // Read first, because closing with unread data would reset the connection and discard
+            // the reply.
             let _ = stream.read(&mut [0; 1024]);
             let _ = stream.write_all(words);
             held.extend(words.is_empty().then_some(stream));
@@ -65,7 +68,8 @@ fn speaks_first(then: impl Fn(std::net::TcpStream) + Send + std::marker::Copy + 
     address
 }
 
-/// A port that nobody else gets, and its address. Connections are refused until a node listens there.
+/// Reserves a port and returns it with its address. Connections are refused until a node listens on
+/// it.
 pub(crate) fn held_port() -> (TcpSocket, String) {
     let port = TcpSocket::new_v4().unwrap();
     port.bind("127.0.0.1:0".parse().unwrap()).unwrap();

@@ -1,4 +1,4 @@
-//! How tests run kvctl, and what they ask of its end.
+//! Helpers that run kvctl and check its exit status and output.
 
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{BufRead, BufReader, Read, Write};
@@ -23,7 +23,7 @@ pub(crate) fn run(endpoint: &str, args: &[&str]) -> Output {
     kvctl(home.path(), endpoint, args).output().unwrap()
 }
 
-/// A kvctl under way, whose words are read as they come.
+/// A running kvctl process whose stderr is read incrementally.
 pub(crate) struct Going {
     child: Child,
     stderr: BufReader<ChildStderr>,
@@ -37,12 +37,12 @@ impl Going {
         Self { child, stderr, said: Vec::new() }
     }
 
-    /// Waits until it says a line with these words on standard error.
+    /// Waits until the process prints a line containing `words` on stderr.
     pub(crate) fn says(&mut self, words: &str) {
         loop {
             let before = self.said.len();
             let read = self.stderr.read_until(b'\n', &mut self.said).unwrap();
-            assert!(read > 0, "it ended without {words:?}: {}", text(&self.said));
+            assert!(read > 0, "the process exited without printing {words:?}: {}", text(&self.said));
             if text(&self.said[before..]).contains(words) {
                 return;
             }
@@ -53,7 +53,7 @@ impl Going {
         kill_process(Pid::from_child(&self.child), signal).unwrap();
     }
 
-    /// Waits for its end.
+    /// Waits for the process to exit and returns its output.
     pub(crate) fn ended(mut self) -> Output {
         self.stderr.read_to_end(&mut self.said).unwrap();
         Output { stderr: self.said, ..self.child.wait_with_output().unwrap() }
@@ -77,8 +77,8 @@ pub(crate) fn exits(output: &Output, code: i32) {
 #[track_caller]
 pub(crate) fn fails(output: &Output, code: i32) {
     exits(output, code);
-    assert!(output.stdout.is_empty(), "a failed command prints no data");
-    assert!(!output.stderr.is_empty(), "a failed command says why");
+    assert!(output.stdout.is_empty(), "a failed command must print nothing on stdout");
+    assert!(!output.stderr.is_empty(), "a failed command must print an error");
 }
 
 pub(crate) fn text(bytes: &[u8]) -> &str {

@@ -1,4 +1,4 @@
-//! A node in this process for `kvctl` to talk to.
+//! An in-process stub node for `kvctl` to connect to.
 
 mod addresses;
 mod command;
@@ -15,10 +15,10 @@ use std::sync::{Arc, Mutex};
 use tokio::net::TcpSocket;
 use tonic::{Request, Response, Status};
 
-/// A node that lives as long as the test.
+/// A stub node that runs for the duration of a test.
 pub(crate) struct Node {
     pub(crate) address: String,
-    /// What it was asked to change, and how it takes it.
+    /// The node's configurable behaviour and the requests that it has received.
     pub(crate) plans: Arc<Mutex<Plans>>,
     _runtime: tokio::runtime::Runtime,
 }
@@ -28,7 +28,7 @@ impl Node {
         Self::start_at(held_port().0, cluster, None)
     }
 
-    /// One that refuses every request so, until it is told otherwise.
+    /// Starts a node that rejects every request with `code` until that setting is cleared.
     pub(crate) fn closed(code: ErrorCode) -> Self {
         Self::start_at(held_port().0, 1, Some(code))
     }
@@ -56,7 +56,7 @@ impl Node {
     }
 }
 
-/// As many as a kvd allows.
+/// The maximum number of siblings, as in kvd.
 pub(crate) const SIBLINGS_MAX: usize = 128;
 
 struct Fake {
@@ -69,9 +69,9 @@ struct Fake {
 #[derive(Default)]
 struct State {
     counter: u64,
-    /// Request id of the put that was turned away.
+    /// The request ID of the put that was rejected as draining.
     drained: Option<bytes::Bytes>,
-    /// Scans below `back/`: the first few lack a replica.
+    /// Number of scans of the `back/` prefix. The first few are missing a replica.
     scans: u32,
     keys: BTreeMap<Vec<u8>, Vec<Sibling>>,
 }
@@ -99,19 +99,19 @@ fn keyspace() -> Keyspace {
 }
 
 impl Fake {
-    /// Whether it takes requests.
+    /// Fails if the node is set to reject requests.
     fn open(&self) -> Result<(), Status> {
         let closed = self.plans.lock().unwrap().closed;
-        closed.map_or(Ok(()), |code| Err(refusal(code, "this node takes no requests")))
+        closed.map_or(Ok(()), |code| Err(refusal(code, "this node is not accepting requests")))
     }
 
-    /// N, R and W, and how many replicas are up.
+    /// Returns the keyspace's settings and the number of live replicas.
     fn quorum(&self) -> (Keyspace, u32) {
         let plans = self.plans.lock().unwrap();
         (plans.keyspace.clone(), plans.replicas_up)
     }
 
-    /// A context is the cluster and the last counter seen.
+    /// Encodes a context as the cluster ID followed by the last counter seen.
     fn context(&self, counter: u64) -> Vec<u8> {
         let mut context = vec![self.cluster];
         context.extend(counter.to_be_bytes());
@@ -124,7 +124,7 @@ impl Fake {
             [cluster, counter @ ..] if *cluster == self.cluster => {
                 Ok(u64::from_be_bytes(counter.try_into().unwrap()))
             }
-            _ => Err(refusal(ErrorCode::ContextMismatch, "of another cluster")),
+            _ => Err(refusal(ErrorCode::ContextMismatch, "the context belongs to another cluster")),
         }
     }
 
@@ -133,7 +133,8 @@ impl Fake {
         last.map_or_else(Vec::new, |last| self.context(last))
     }
 
-    /// What a write takes the place of: what its writer has seen, or all that there is.
+    /// Returns the context that a write replaces: the writer's own, or one that covers all current
+    /// values.
     fn replaced(&self, key: &[u8], context: bytes::Bytes, replace: bool) -> bytes::Bytes {
         let state = self.values.lock().unwrap();
         match state.keys.get(key) {
@@ -210,7 +211,7 @@ impl Kv for Fake {
     }
 
     async fn add(&self, _: Request<AddRequest>) -> Result<Response<AddReply>, Status> {
-        Err(refusal(ErrorCode::ArgumentInvalid, "that needs a linearizable keyspace"))
+        Err(refusal(ErrorCode::ArgumentInvalid, "this operation requires a linearizable keyspace"))
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<WriteReply>, Status> {
@@ -239,7 +240,7 @@ impl Kv for Fake {
         let reply = self.write(&put.key, &context, Some(put.value))?;
         let (keyspace, up) = self.quorum();
         match put.w.unwrap_or(keyspace.w) > up {
-            true => Err(refusal(ErrorCode::QuorumUnmet, "too few replicas have it")),
+            true => Err(refusal(ErrorCode::QuorumUnmet, "too few replicas stored the write")),
             false => Ok(Response::new(reply)),
         }
     }
@@ -253,7 +254,8 @@ impl Kv for Fake {
         self.write(&delete.key, &context, None).map(Response::new)
     }
 
-    // As of an earlier release, which takes no batches: each key is asked for by itself.
+    // Like an earlier release, the stub does not support batches, so each key is requested
+    // individually.
 
     async fn get_many(&self, _: Request<GetManyRequest>) -> Result<Response<GetManyReply>, Status> {
         Err(Status::unimplemented(""))
@@ -365,7 +367,7 @@ impl Admin for Fake {
     ) -> Result<Response<ClusterView>, Status> {
         let init = request.into_inner();
         if init.name == "taken" {
-            return Err(refusal(ErrorCode::ClusterExists, "n1 has a cluster"));
+            return Err(refusal(ErrorCode::ClusterExists, "n1 already belongs to a cluster"));
         }
         assert_eq!(init.members.len(), 1);
         self.get_cluster(Request::new(GetClusterRequest::default())).await
@@ -429,7 +431,7 @@ impl Admin for Fake {
     ) -> Result<Response<Keyspace>, Status> {
         let keyspace = request.into_inner().keyspace.unwrap();
         match keyspace.name.as_str() {
-            "default" => Err(refusal(ErrorCode::KeyspaceExists, "there is one called default")),
+            "default" => Err(refusal(ErrorCode::KeyspaceExists, "keyspace default already exists")),
             _ => Ok(Response::new(keyspace)),
         }
     }
@@ -563,7 +565,7 @@ impl Admin for Fake {
             ..now
         };
         if asked.keyspace == "nope" {
-            return Err(refusal(ErrorCode::KeyspaceUnknown, "there is no keyspace nope"));
+            return Err(refusal(ErrorCode::KeyspaceUnknown, "keyspace nope not found"));
         }
         let node = NodeSafety {
             node: "n1".into(),

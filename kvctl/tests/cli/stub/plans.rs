@@ -1,27 +1,27 @@
-//! Changes of the cluster as the node in this process plays them.
+//! The stub node's simulation of plans and operations.
 
 use super::{keyspace, refusal};
 use proto::v1::*;
 use tonic::Status;
 
-/// What the node was asked to change. Plans are stale once `ring` is another; an operation gets
-/// on by a copy whenever it is looked at, unless it is stuck.
+/// The stub node's behaviour and request history. A plan becomes stale when `ring` changes. An
+/// operation advances by one copy each time it is queried, unless it is stuck.
 pub(crate) struct Plans {
     pub(crate) ring: u64,
-    /// The ring changes after every plan that is made.
+    /// Whether the ring changes after every plan is created.
     pub(crate) restless: bool,
-    /// Plans change nothing.
+    /// Whether plans contain no changes.
     pub(crate) idle: bool,
     pub(crate) stuck: bool,
-    /// The node refuses requests so.
+    /// The error code with which the node rejects all requests.
     pub(crate) closed: Option<ErrorCode>,
-    /// The node is of the cluster no more.
+    /// Whether the node has been removed from the cluster.
     pub(crate) removed: bool,
     pub(crate) safe: bool,
-    /// How often it was asked what is safe.
+    /// Number of safety requests received.
     pub(crate) safety_asked: u32,
     pub(crate) requests: u32,
-    /// What the view says of keyspace "default"; an older kvd does not.
+    /// The margin reported for keyspace "default". Older kvd versions report none.
     pub(crate) margin: Option<i32>,
     pub(crate) keyspace: Keyspace,
     pub(crate) replicas_up: u32,
@@ -34,7 +34,7 @@ pub(crate) struct Plans {
     pub(crate) verdict: Verdict,
     pub(crate) node: NodeView,
     pub(crate) events: Vec<NodeEvents>,
-    /// Nodes that the view names besides the one that answers.
+    /// The nodes in the view other than the stub node itself.
     pub(crate) others: Vec<NodeView>,
     pub(crate) made: Vec<MakePlanRequest>,
     pub(crate) applied: Vec<ApplyPlanRequest>,
@@ -78,7 +78,7 @@ impl Default for Plans {
     }
 }
 
-/// Whether a change loses what only a dead node has.
+/// Returns whether a change loses data that exists only on a dead node.
 fn loses(change: &Change) -> bool {
     matches!(&change.change, Some(change::Change::Remove(remove)) if remove.dead)
 }
@@ -96,7 +96,7 @@ impl Plans {
         };
         let named: Vec<String> = asked.changes.iter().map(names).collect();
         if named.iter().any(|name| name == "n9") {
-            return Err(refusal(ErrorCode::NodeUnknown, "there is no node n9"));
+            return Err(refusal(ErrorCode::NodeUnknown, "node n9 not found"));
         }
         if named.iter().any(|name| name == "toofew") {
             return Err(refusal(ErrorCode::PlanRefused, "fewer nodes than N would be left"));
@@ -203,7 +203,7 @@ impl Plans {
             })
             .collect();
         match found.is_empty() && !asked.op.is_empty() {
-            true => Err(refusal(ErrorCode::OpUnknown, "there is no such operation")),
+            true => Err(refusal(ErrorCode::OpUnknown, "operation not found")),
             false => Ok(found),
         }
     }
@@ -221,7 +221,7 @@ impl Plans {
     }
 }
 
-/// An operation gets on by one copy.
+/// Advances an operation by one copy.
 fn look(op: &mut Op, stuck: bool) {
     if stuck {
         op.stuck = vec![Stuck {

@@ -23,27 +23,27 @@ use std::collections::{BTreeSet, HashSet};
 use std::slice::from_ref;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Members in one call, at most.
+/// Maximum number of members per batch.
 const BATCH: usize = 256;
 
-/// Deletes under way at a time, since there is no call for many.
+/// Maximum number of concurrent deletes. There is no batch delete call.
 const DELETES_MAX: usize = 64;
 
-/// Members that people are shown of those that failed.
+/// Maximum number of failed members listed in human-readable output.
 const SHOWN_MAX: usize = 10;
 
-/// What `sadd` and `srem` did, as scripts read it.
+/// The JSON output of `sadd` and `srem`.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct Changed {
     schema: &'static str,
     set: String,
     set_b64: String,
     keyspace: String,
-    /// How many were added or removed, with those that were there, or were not, already.
+    /// Number of members added or removed, including those that were already present or absent.
     members: usize,
 }
 
-/// Members to add to a set, or to remove from it.
+/// A request to add members to a set or to remove them from it.
 pub(super) struct Change<'a> {
     pub settings: &'a Settings,
     pub connection: &'a Connection,
@@ -54,18 +54,18 @@ pub(super) struct Change<'a> {
 
 #[derive(Clone, Copy)]
 pub(super) enum What {
-    /// For so long; 0: for good; `None`: as the keyspace says.
+    /// Adds members with this TTL. 0 means no expiry, and `None` selects the keyspace's default.
     Add {
         ttl_ms: Option<u64>,
     },
     Remove,
 }
 
-/// What became of each key of a batch, or why none was sent.
+/// The outcome for each key of a batch, or the error that failed the whole batch.
 type Outcomes = Result<Vec<Result<(), Failure>>, Failure>;
 
 impl Change<'_> {
-    /// Makes it, and says what failed.
+    /// Applies the change and reports any failures.
     pub(super) async fn make(self, keys: BTreeSet<Bytes>) -> Result<Exit, Failure> {
         let keys = Vec::from_iter(keys);
         let (mut rest, mut done, mut failed) = (&keys[..], 0, Failed::default());
@@ -92,7 +92,8 @@ impl Change<'_> {
             }
             rest = later;
             if !is_progressing {
-                // All members lie on the same nodes: the others would only fail slowly.
+                // All members are stored on the same nodes, so the remaining batches would only
+                // fail slowly.
                 failed.add_to_last(rest);
                 break;
             }
@@ -110,7 +111,8 @@ impl Change<'_> {
             puts.push(PutRequest {
                 keyspace: self.settings.keyspace.clone(),
                 key: key.clone(),
-                // A member that is there is put again: only a new write outlives a remove that has not seen it.
+                // Rewrite existing members too, because only a new write survives a concurrent
+                // remove.
                 replace: true,
                 w: self.quorum.w,
                 strict: strict(&self.quorum),
@@ -132,13 +134,13 @@ impl Change<'_> {
         let outcome = |key: &Bytes| match with_values.contains(key) {
             true => Err(has_value(key)),
             false => {
-                outcomes.next().unwrap_or_else(|| Err(Failure::internal("a put has no outcome")))
+                outcomes.next().unwrap_or_else(|| Err(Failure::internal("the batch response is missing a put outcome")))
             }
         };
         Ok(keys.iter().map(outcome).collect())
     }
 
-    /// Those of the keys that have more than an empty value, which an add would take from them.
+    /// Returns the keys that have a non-empty value, which an add would overwrite.
     async fn with_values(&self, keys: &[Bytes]) -> Result<HashSet<Bytes>, Failure> {
         let (mut rest, mut found) = (keys, HashSet::new());
         while !rest.is_empty() {
@@ -151,10 +153,11 @@ impl Change<'_> {
                     timeout_ms: server_ms(budget),
                 })
                 .await?;
-            // A reply tells of some of them, at least one.
+            // A reply may cover only some of the keys, but always at least one.
             let (told, later) = rest.split_at(reply.outcomes.len().clamp(1, rest.len()));
             for (key, outcome) in told.iter().zip(reply.outcomes) {
-                // Whoever cannot be read is added all the same, as a put goes on without having read.
+                // Add an unreadable member anyway, just as a put proceeds without a successful
+                // read.
                 if let Some(get_outcome::Outcome::Found(reply)) = outcome.outcome
                     && reply.siblings.iter().any(|sibling| !sibling.value.is_empty())
                 {
@@ -182,7 +185,7 @@ impl Change<'_> {
         Ok(replies.into_iter().map(|reply| reply.map(drop)).collect())
     }
 
-    /// Says nothing to people, as a put.
+    /// Prints the JSON result. Like a put, prints nothing in other formats.
     fn report(&self, members: usize) -> Result<(), Failure> {
         if !self.settings.format.is_json() {
             return Ok(());
@@ -208,19 +211,19 @@ fn outcome(put: PutOutcome) -> Result<(), Failure> {
         Some(put_outcome::Outcome::Failed(detail)) => {
             Err(Failure::of_status(&proto::error::status(&detail), "sadd"))
         }
-        None => Err(Failure::internal("a put has no outcome")),
+        None => Err(Failure::internal("the batch response is missing a put outcome")),
     }
 }
 
 fn has_value(key: &[u8]) -> Failure {
     let typed = key::typed(key);
-    Failure::new(Exit::Conflict, "VALUE_EXISTS", format!("{} has a value", key::show(key)))
-        .why("the key of a member has an empty one, and an add would put that in its place")
-        .state("it was left as it is")
-        .advice(format!("to make it a member without its value: kvctl put {typed} ''"))
+    Failure::new(Exit::Conflict, "VALUE_EXISTS", format!("{} already has a value", key::show(key)))
+        .why("set members have empty values, so adding this member would overwrite the value")
+        .state("the key was not changed")
+        .advice(format!("to discard the value and make it a member: kvctl put {typed} ''"))
 }
 
-/// What failed: each kind of failure once, with all keys that it is of.
+/// Failures grouped by error code, each with the affected keys.
 #[derive(Default)]
 struct Failed(Vec<(Failure, Vec<Bytes>)>);
 
@@ -250,12 +253,12 @@ impl Failed {
     }
 }
 
-/// The first of several members that failed, a line each.
+/// Lists the first few failed members, one per line.
 fn shown(members: &[Member]) -> Vec<String> {
-    let mut lines = vec![format!("{} members failed so:", members.len())];
+    let mut lines = vec![format!("{} members failed with this error:", members.len())];
     lines.extend(members.iter().take(SHOWN_MAX).map(|it| it.member.clone()));
     if members.len() > SHOWN_MAX {
-        lines.push(format!("and {} more, which -o json has", members.len() - SHOWN_MAX));
+        lines.push(format!("and {} more; use -o json to list all", members.len() - SHOWN_MAX));
     }
     lines
 }

@@ -14,7 +14,8 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
 use tokio::io::AsyncReadExt;
 
-/// A set, by what the keys of its members begin with: its name, and the mark that ends a group.
+/// A set, identified by the key prefix of its members: the set's name followed by the group
+/// delimiter.
 #[derive(Debug)]
 pub(super) struct Set {
     prefix: Bytes,
@@ -22,7 +23,7 @@ pub(super) struct Set {
 }
 
 impl Set {
-    /// Refuses a keyspace that can have no sets before anything else is asked of it.
+    /// Looks up a set's key prefix. Fails early if the keyspace does not support sets.
     pub(super) async fn find(
         settings: &Settings,
         connection: &Connection,
@@ -34,17 +35,17 @@ impl Set {
 
     fn named(name: &[u8], mark: &str) -> Result<Self, Failure> {
         if name.is_empty() {
-            return Err(Failure::usage("the name of a set must have at least one byte")
-                .why("an empty one is what a shell makes of a variable that is not set"));
+            return Err(Failure::usage("a set name must not be empty")
+                .why("an empty argument often comes from an unset shell variable"));
         }
         if name.windows(mark.len()).any(|bytes| bytes == mark.as_bytes()) {
             let shown = key::show(name);
             let instead = shown.trim_matches(|c| mark.contains(c));
             let instead = instead.replace(mark, if mark == ":" { "-" } else { ":" });
-            let what = format!("{shown} is no name of a set: it has a {mark}");
+            let what = format!("invalid set name {shown}: it contains the delimiter {mark}");
             return Err(Failure::usage(what)
-                .why(format!("the first {mark} of a key ends the name of its set"))
-                .advice(format!("a name without it, such as {instead}")));
+                .why(format!("the first {mark} in a key marks the end of the set name"))
+                .advice(format!("use a name without the delimiter, such as {instead}")));
         }
         Ok(Self { prefix: [name, mark.as_bytes()].concat().into(), name_length: name.len() })
     }
@@ -53,18 +54,18 @@ impl Set {
         &self.prefix[..self.name_length]
     }
 
-    /// What the key of each member begins with.
+    /// Returns the prefix shared by the keys of all members.
     pub(super) fn prefix(&self) -> &Bytes {
         &self.prefix
     }
 
-    /// The member that a key of this set stands for.
+    /// Returns the member that a key of this set represents.
     pub(super) fn member<'a>(&self, key: &'a [u8]) -> &'a [u8] {
         &key[self.prefix.len()..]
     }
 
-    /// The keys of these members, each once: two puts of a key that do not know of each other would leave
-    /// it two values.
+    /// Returns the deduplicated keys of the given members. Two concurrent puts of the same key
+    /// would create siblings.
     pub(super) async fn keys(&self, given: Members) -> Result<BTreeSet<Bytes>, Failure> {
         let mut members: Vec<Vec<u8>> = given.members.into_iter().map(OsString::into_vec).collect();
         for text in &given.member_b64 {
@@ -78,7 +79,7 @@ impl Set {
     }
 }
 
-/// What ends a group in the keys of this keyspace.
+/// Returns the key group delimiter of a keyspace.
 fn mark(view: &ClusterView, name: &str) -> Result<String, Failure> {
     let keyspaces = || view.keyspaces.iter().filter_map(|view| view.keyspace.as_ref());
     let has_groups = |keyspace: &&Keyspace| !keyspace.group_by.is_empty();
@@ -88,18 +89,18 @@ fn mark(view: &ClusterView, name: &str) -> Result<String, Failure> {
     };
     let create = |name: &str| format!("kvctl keyspaces create {name}{copies} --group-by /");
     let Some(keyspace) = keyspaces().find(|keyspace| keyspace.name == name) else {
-        let what = format!("there is no keyspace {name}");
+        let what = format!("keyspace {name} does not exist");
         return Err(Failure::new(Exit::NotFound, "KEYSPACE_UNKNOWN", what).advice(create(name)));
     };
     if has_groups(&keyspace) {
         return Ok(keyspace.group_by.clone());
     }
     let advice = match keyspaces().find(has_groups) {
-        Some(other) => format!("the same with --keyspace {}\n{}", other.name, create("NAME")),
-        None => format!("{}\nthe same with --keyspace sets, once there is one", create("sets")),
+        Some(other) => format!("run the command with --keyspace {}\n{}", other.name, create("NAME")),
+        None => format!("{}\nthen run the command with --keyspace sets", create("sets")),
     };
-    Err(Failure::usage(format!("keyspace {name} can have no sets"))
-        .why("a set is a group of keys, and the keys of this keyspace lie in none")
+    Err(Failure::usage(format!("keyspace {name} does not support sets"))
+        .why("a set is a key group, and this keyspace was created without --group-by")
         .advice(advice))
 }
 
@@ -109,10 +110,10 @@ async fn read(path: &Path) -> Result<Vec<u8>, Failure> {
         true => tokio::io::stdin().read_to_end(&mut bytes).await.map(|_| bytes),
         false => tokio::fs::read(path).await,
     };
-    read.map_err(|error| Failure::usage(format!("file of members {}: {error}", path.display())))
+    read.map_err(|error| Failure::usage(format!("failed to read members from {}: {error}", path.display())))
 }
 
-/// The members that a file has. Editors leave an empty line at the end, and some a `\r` in each.
+/// Splits a file into members, ignoring empty lines and trailing `\r` characters.
 fn lines(text: &[u8]) -> impl Iterator<Item = Vec<u8>> {
     let lines = text.split(|byte| *byte == b'\n');
     let lines = lines.map(|line| line.strip_suffix(b"\r").unwrap_or(line));
@@ -132,7 +133,7 @@ mod tests {
         let instead = |name: &[u8], mark| Set::named(name, mark).unwrap_err().explained();
         for (name, mark, other) in [("a/b", "/", "a:b"), ("a/", "/", "a"), ("a:b", ":", "a-b")] {
             let said = serde_json::to_value(instead(name.as_bytes(), mark)).unwrap();
-            assert_eq!(said["help"], format!("a name without it, such as {other}"));
+            assert_eq!(said["help"], format!("use a name without the delimiter, such as {other}"));
         }
     }
 
