@@ -1,8 +1,8 @@
-//! Who a node is, and the other 128-bit names of a cluster.
+//! Identifiers for nodes, incarnations, clusters, layouts, requests and keyspaces.
 
 use std::fmt;
 
-/// Defines a 128-bit name that prints as 32 hexadecimal digits.
+/// Defines a 128-bit identifier type that is displayed as 32 hexadecimal digits.
 macro_rules! name_128 {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
@@ -10,17 +10,18 @@ macro_rules! name_128 {
         pub struct $name(pub u128);
 
         impl $name {
-            /// Big-endian bytes.
+            /// Returns the identifier as big-endian bytes.
             pub fn to_bytes(self) -> [u8; 16] {
                 self.0.to_be_bytes()
             }
 
-            /// From big-endian bytes.
+            /// Creates an identifier from big-endian bytes.
             pub fn from_bytes(bytes: [u8; 16]) -> Self {
                 Self(u128::from_be_bytes(bytes))
             }
 
-            /// From a message's field; `None` unless it has 16 bytes.
+            /// Parses an identifier from a message field. Returns `None` unless the field is 16
+            /// bytes long.
             pub fn from_slice(bytes: &[u8]) -> Option<Self> {
                 Some(Self::from_bytes(bytes.try_into().ok()?))
             }
@@ -41,63 +42,67 @@ macro_rules! name_128 {
 }
 
 name_128! {
-    /// A node: made with its data directory, never reused.
+    /// The unique ID of a node. It is generated with the data directory and never reused.
     Uid
 }
 name_128! {
-    /// A node's life with intact memory. A new one begins when the data directory is new or the
-    /// last stop was not clean, and voids every actor minted in an earlier one.
+    /// Identifies a period in which a node has not lost any state. A new incarnation begins when
+    /// the data directory is new or the last shutdown was unclean. It invalidates every actor
+    /// created in an earlier incarnation.
     Incarnation
 }
 name_128! {
-    /// A cluster, from the day it was made.
+    /// The ID of a cluster, fixed when the cluster is created.
     ClusterId
 }
 name_128! {
-    /// A layout: the first 16 bytes of the SHA-256 of its encoding.
+    /// The ID of a layout: the first 16 bytes of the SHA-256 hash of its encoding.
     LayoutId
 }
 name_128! {
-    /// One client write, the same for each of its retries.
+    /// The ID of a client write. All retries of the write use the same ID.
     #[derive(Default)]
     RequestId
 }
 
-/// A keyspace. Derived from its name, so that the same name made on two sides of a split is one
-/// keyspace, and records need no renumbering when the sides meet.
+/// The ID of a keyspace. It is derived from the name, so that keyspaces created with the same name
+/// on both sides of a network partition are one keyspace, and records need no renumbering when the
+/// partition heals.
 ///
-/// The id of one whose keys lie in groups says what ends a group, and that of a linearizable one that it is
-/// such. So whoever has a key and the id of its keyspace knows where the key lies and what it is, also a node
-/// that has not heard of the keyspace yet.
+/// The ID also encodes the key group separator, if any, and whether the keyspace is linearizable. A
+/// key and its keyspace ID therefore determine the key's placement and type, even on a node that
+/// does not know the keyspace yet.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct KeyspaceId(pub u64);
 
-/// What the last four bytes of such an id begin with, "grp" or "cas"; the last one is the separator, or 0. Of
-/// millions of other ids one looks so by chance; no keyspace gets such a one.
+/// The markers "grp" and "cas", which begin the last four bytes of a marked keyspace ID. The final
+/// byte is the separator, or 0. One unmarked ID in millions matches this pattern by chance; such an
+/// ID is never assigned to a keyspace.
 const GROUPED: u64 = 0x67_7270;
 const REGISTERS: u64 = 0x63_6173;
 
 impl KeyspaceId {
-    /// First eight bytes of MD5(`name`).
+    /// Returns the ID of a plain keyspace: the first eight bytes of MD5(`name`).
     pub fn of(name: &str) -> Self {
         Self((proto_base::token::Token::of(name.as_bytes()).0 >> 64) as u64)
     }
 
-    /// Of one whose keys lie in groups that end with `separator`, or that is linearizable, or both: first four
-    /// bytes of MD5(`name`), and what it is.
+    /// Returns the ID of a keyspace that has key groups ending in `separator`, is linearizable, or
+    /// both. The ID is the first four bytes of MD5(`name`), followed by the marker and the
+    /// separator.
     pub fn marked(name: &str, separator: Option<u8>, is_linearizable: bool) -> Self {
         let mark = if is_linearizable { REGISTERS } else { GROUPED };
         Self(Self::of(name).0 >> 32 << 32 | mark << 8 | u64::from(separator.unwrap_or(0)))
     }
 
-    /// The byte that ends the group in each of its keys, if they lie in groups.
+    /// Returns the byte that ends the group prefix of each key, if the keyspace has key groups.
     pub fn separator(self) -> Option<u8> {
         let [.., separator] = self.0.to_be_bytes();
         let is_marked = self.mark() == GROUPED || self.mark() == REGISTERS;
         (is_marked && separator.is_ascii_punctuation()).then_some(separator)
     }
 
-    /// Whether its keys are registers: see [`crate::paxos`].
+    /// Returns whether the keyspace's keys are linearizable registers. See [`crate::paxos`].
     pub fn is_linearizable(self) -> bool {
         let [.., separator] = self.0.to_be_bytes();
         self.mark() == REGISTERS && (separator == 0 || separator.is_ascii_punctuation())

@@ -1,11 +1,11 @@
-//! Keys, and where they lie.
+//! Keys and their positions on the ring.
 
 use crate::id::KeyspaceId;
 use bytes::Bytes;
 use proto_base::KEY_BYTES_MAX;
 use proto_base::token::Token;
 
-/// A key within its keyspace: 1 B to 4 KiB of anything.
+/// A key in a keyspace: between 1 B and 4 KiB of arbitrary bytes.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Key {
     keyspace: KeyspaceId,
@@ -13,19 +13,19 @@ pub struct Key {
     bytes: Bytes,
 }
 
-/// Why these bytes are no key.
+/// The reason a byte string is not a valid key.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
-    /// None, or more than 4 KiB.
-    #[error("a key has 1 to {KEY_BYTES_MAX} bytes, this one has {0}")]
+    /// The key is empty or longer than 4 KiB.
+    #[error("key must be 1 to {KEY_BYTES_MAX} bytes long, but is {0} bytes")]
     Length(usize),
-    /// In a keyspace of groups it has to be in one.
-    #[error("keys of this keyspace lie in groups, each named by what comes before a {:?}, and this one has none", char::from(*.0))]
+    /// The keyspace uses key groups, but the key does not contain the separator.
+    #[error("key must contain the separator {:?} because this keyspace uses key groups", char::from(*.0))]
     NoGroup(u8),
 }
 
 impl Key {
-    /// Checks the bytes and places the key on the ring.
+    /// Validates the key and computes its token.
     pub fn new(keyspace: KeyspaceId, bytes: Bytes) -> Result<Self, KeyError> {
         if bytes.is_empty() || bytes.len() > KEY_BYTES_MAX {
             return Err(KeyError::Length(bytes.len()));
@@ -38,30 +38,30 @@ impl Key {
         }
     }
 
-    /// The keyspace it belongs to.
+    /// Returns the ID of the key's keyspace.
     pub fn keyspace(&self) -> KeyspaceId {
         self.keyspace
     }
 
-    /// Its place on the ring, that of its group if it is in one.
+    /// Returns the key's position on the ring. All keys of a key group have the same token.
     pub fn token(&self) -> Token {
         self.token
     }
 
-    /// The client's bytes.
+    /// Returns the key as the client supplied it.
     pub fn bytes(&self) -> &Bytes {
         &self.bytes
     }
 }
 
-/// The group that a key, or the beginning of one, is in: its bytes through the first separator.
+/// Returns the key group of a key or key prefix: its bytes up to and including the first separator.
 pub fn group(keyspace: KeyspaceId, key: &[u8]) -> Option<&[u8]> {
     let separator = keyspace.separator()?;
     let end = key.iter().position(|byte| *byte == separator)?;
     Some(&key[..=end])
 }
 
-/// Where a key lies: at the MD5 of its group, or of all of it if it is in none.
+/// Computes a key's token: the MD5 hash of its group, or of the whole key if it has no group.
 pub fn token(keyspace: KeyspaceId, key: &[u8]) -> Token {
     Token::of(group(keyspace, key).unwrap_or(key))
 }

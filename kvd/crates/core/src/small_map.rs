@@ -1,10 +1,11 @@
-//! Maps and sets of few entries, as sorted lists: one allocation that is no larger than what is in it, where a
-//! node of a B-tree has room for eleven. Most keys have one value, and every request makes several of these.
+//! Maps and sets for a few entries, stored as sorted vectors. Each needs one small allocation,
+//! whereas a B-tree node always has space for eleven entries. This matters because most keys have
+//! one value and every request creates several of these collections.
 
 use std::slice;
 use std::vec;
 
-/// A map of few entries, in the order of its keys.
+/// A map for a few entries, ordered by key.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct SmallMap<K, V>(Vec<(K, V)>);
 
@@ -15,41 +16,41 @@ impl<K, V> Default for SmallMap<K, V> {
 }
 
 impl<K: Ord, V> SmallMap<K, V> {
-    /// An empty one.
+    /// Creates an empty map.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Where a key is, or would be.
+    /// Returns the index of a key, or the index at which it would be inserted.
     fn find(&self, key: &K) -> Result<usize, usize> {
-        // Most are made in order.
+        // Fast path: most maps are built in key order.
         match self.0.last() {
             Some((last, _)) if last < key => Err(self.0.len()),
             _ => self.0.binary_search_by(|(there, _)| there.cmp(key)),
         }
     }
 
-    /// How many entries there are.
+    /// Returns the number of entries.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there are none.
+    /// Returns whether the map has no entries.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// What is under a key.
+    /// Returns the value for a key.
     pub fn get(&self, key: &K) -> Option<&V> {
         self.find(key).ok().map(|at| &self.0[at].1)
     }
 
-    /// Whether a key is there.
+    /// Returns whether the map contains a key.
     pub fn contains_key(&self, key: &K) -> bool {
         self.find(key).is_ok()
     }
 
-    /// Puts a value under a key; returns what was there.
+    /// Inserts a value and returns the previous value for the key, if any.
     pub fn insert(&mut self, key: K, value: V) -> Option<V> {
         match self.find(&key) {
             Ok(at) => Some(std::mem::replace(&mut self.0[at].1, value)),
@@ -60,12 +61,12 @@ impl<K: Ord, V> SmallMap<K, V> {
         }
     }
 
-    /// Takes away a key; returns what was there.
+    /// Removes a key and returns its value, if any.
     pub fn remove(&mut self, key: &K) -> Option<V> {
         self.find(key).ok().map(|at| self.0.remove(at).1)
     }
 
-    /// What is under a key, made if nothing is.
+    /// Returns the value for a key, inserting the default value if the key is absent.
     pub fn or_default(&mut self, key: K) -> &mut V
     where
         V: Default,
@@ -77,32 +78,32 @@ impl<K: Ord, V> SmallMap<K, V> {
         &mut self.0[at].1
     }
 
-    /// Keeps those for which it holds.
+    /// Keeps only the entries for which `keep` returns true.
     pub fn retain(&mut self, mut keep: impl FnMut(&K, &V) -> bool) {
         self.0.retain(|(key, value)| keep(key, value));
     }
 
-    /// All entries, in order.
+    /// Iterates over the entries in key order.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = (&K, &V)> + ExactSizeIterator {
         self.0.iter().map(|(key, value)| (key, value))
     }
 
-    /// All keys, in order.
+    /// Iterates over the keys in order.
     pub fn keys(&self) -> impl DoubleEndedIterator<Item = &K> + ExactSizeIterator {
         self.0.iter().map(|(key, _)| key)
     }
 
-    /// All values, in the order of their keys.
+    /// Iterates over the values in key order.
     pub fn values(&self) -> impl DoubleEndedIterator<Item = &V> + ExactSizeIterator {
         self.0.iter().map(|(_, value)| value)
     }
 
-    /// The first entry.
+    /// Returns the entry with the smallest key.
     pub fn first_key_value(&self) -> Option<(&K, &V)> {
         self.iter().next()
     }
 
-    /// The last entry.
+    /// Returns the entry with the largest key.
     pub fn last_key_value(&self) -> Option<(&K, &V)> {
         self.iter().next_back()
     }
@@ -112,7 +113,7 @@ impl<K: Ord, V> FromIterator<(K, V)> for SmallMap<K, V> {
     fn from_iter<I: IntoIterator<Item = (K, V)>>(entries: I) -> Self {
         let mut map = Self(entries.into_iter().collect());
         if !map.0.is_sorted_by(|(one, _), (next, _)| one < next) {
-            // Of the same key the last counts, as it does when they are inserted one by one.
+            // For duplicate keys, the last entry wins, as if they were inserted one by one.
             map.0.reverse();
             map.0.sort_by(|(one, _), (other, _)| one.cmp(other));
             map.0.dedup_by(|(later, _), (kept, _)| later == kept);
@@ -145,7 +146,7 @@ impl<'a, K, V> IntoIterator for &'a SmallMap<K, V> {
     }
 }
 
-/// A set of few members, in order.
+/// An ordered set for a few members.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct SmallSet<T>(Vec<T>);
 
@@ -156,27 +157,27 @@ impl<T> Default for SmallSet<T> {
 }
 
 impl<T: Ord> SmallSet<T> {
-    /// An empty one.
+    /// Creates an empty set.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// How many members there are.
+    /// Returns the number of members.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there are none.
+    /// Returns whether the set has no members.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Whether this is one of them.
+    /// Returns whether the set contains `member`.
     pub fn contains(&self, member: &T) -> bool {
         self.0.binary_search(member).is_ok()
     }
 
-    /// Adds a member; returns whether it is new.
+    /// Adds a member and returns whether it was new.
     pub fn insert(&mut self, member: T) -> bool {
         match self.0.binary_search(&member) {
             Ok(_) => false,
@@ -187,17 +188,17 @@ impl<T: Ord> SmallSet<T> {
         }
     }
 
-    /// Keeps those for which it holds.
+    /// Keeps only the members for which `keep` returns true.
     pub fn retain(&mut self, keep: impl FnMut(&T) -> bool) {
         self.0.retain(keep);
     }
 
-    /// All members, in order.
+    /// Iterates over the members in order.
     pub fn iter(&self) -> slice::Iter<'_, T> {
         self.0.iter()
     }
 
-    /// The last member.
+    /// Returns the largest member.
     pub fn last(&self) -> Option<&T> {
         self.0.last()
     }

@@ -1,19 +1,19 @@
-//! One value as it is kept: the bytes a client sent, or those bytes compressed. Here they are bytes
-//! with a label; `kvd/crates/coordinator/src/value.rs` compresses and restores them.
+//! A stored value: the bytes that a client sent, optionally compressed. This module only tags the
+//! bytes with their codec; `kvd/crates/coordinator/src/value.rs` compresses and decompresses them.
 
 use bytes::Bytes;
 
-/// What compresses the values of a keyspace.
+/// A compression codec for the values of a keyspace.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Codec {
-    /// LZ4, a bare block: quick.
+    /// An LZ4 block without framing. Optimized for speed.
     Lz4,
-    /// Zstandard, a frame: smaller.
+    /// A Zstandard frame. Optimized for size.
     Zstd,
 }
 
 impl Codec {
-    /// The byte that stands for it in objects and layouts; 0 for none.
+    /// Returns the byte that encodes the codec in objects and layouts; 0 means no compression.
     pub(super) fn to_byte(codec: Option<Self>) -> u8 {
         match codec {
             None => 0,
@@ -22,7 +22,7 @@ impl Codec {
         }
     }
 
-    /// What `byte` stands for; the byte itself, if that is nothing this kvd knows.
+    /// Decodes a codec byte. Returns the byte as the error if this build does not know it.
     pub(super) fn from_byte(byte: u8) -> Result<Option<Self>, u8> {
         match byte {
             0 => Ok(None),
@@ -33,31 +33,31 @@ impl Codec {
     }
 }
 
-/// A value on replicas, links and disks.
+/// A value in the form in which it is stored and sent between nodes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Value {
-    /// As the client sent it.
+    /// The uncompressed bytes that the client sent.
     Plain(Bytes),
-    /// Compressed by the coordinator of its put, and shorter for it.
+    /// A value that the coordinator compressed. It is always shorter than the original.
     Compressed {
-        /// By what.
+        /// The codec that compressed the value.
         codec: Codec,
-        /// What it made.
+        /// The compressed bytes.
         bytes: Bytes,
-        /// Length of what the client sent, bytes.
+        /// The uncompressed length, in bytes.
         length: u32,
     },
 }
 
 impl Value {
-    /// The bytes that are stored and sent between nodes.
+    /// Returns the bytes that are stored and sent between nodes.
     pub fn stored(&self) -> &Bytes {
         match self {
             Self::Plain(bytes) | Self::Compressed { bytes, .. } => bytes,
         }
     }
 
-    /// Length of what the client sent, bytes.
+    /// Returns the uncompressed length, in bytes.
     pub fn length(&self) -> usize {
         match self {
             Self::Plain(bytes) => bytes.len(),
@@ -65,7 +65,7 @@ impl Value {
         }
     }
 
-    /// What it is compressed by, if it is.
+    /// Returns the codec, or `None` if the value is not compressed.
     pub fn codec(&self) -> Option<Codec> {
         match self {
             Self::Plain(_) => None,

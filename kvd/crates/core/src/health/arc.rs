@@ -1,56 +1,59 @@
-//! How far each replica of a partition is behind, from what all nodes tell arc by arc.
+//! Computes the lag of each replica of a partition from the per-arc hint counts that all nodes
+//! report.
 
 use crate::health::lag::{Check, Kept, Told, checks, earlier};
 use crate::id::Uid;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-/// What is kept for a node is counted in 2^this equal arcs of the ring, whatever the number of
-/// partitions is.
+/// Hints are counted in 2^`ARC_BITS` equal arcs of the ring, regardless of the number of
+/// partitions.
 pub const ARC_BITS: u32 = 10;
 
-/// What one node told of what it keeps, and for whom, in each arc.
+/// The hint statistics that one node reports, by target node and arc.
 pub type Arcs = BTreeMap<Uid, BTreeMap<u16, Kept>>;
 
-/// A member, and what it told just now; `None`: it could not be asked.
+/// A cluster member and its response to a lag query.
 #[derive(Clone, Debug)]
 pub struct Asked {
-    /// Who.
+    /// The member's node ID.
     pub node: Uid,
-    /// Its name.
+    /// The member's name.
     pub name: String,
-    /// Of itself and the others.
+    /// The member's lag report and per-arc hint counts, or `None` if the query failed.
     pub told: Option<(Told, Arcs)>,
 }
 
-/// What a replica is known to lack in one partition.
+/// The known lag of one replica in one partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ReplicaLag {
-    /// Since when, Unix milliseconds, at the earliest; 0: nothing is kept for it.
+    /// The earliest time since which writes may be missing, in Unix milliseconds; 0 if there are no
+    /// hints for the replica.
     pub since_ms: u64,
-    /// Writes kept for it.
+    /// The number of hints pending for the replica.
     pub keys: u64,
-    /// Bytes of them.
+    /// The total size of the pending hints, in bytes.
     pub bytes: u64,
-    /// That is all, as far as anybody knows.
+    /// Whether the counts are complete. If not, they are a lower bound.
     pub known: bool,
-    /// The longest ago that a comparison with another replica of the partition found all equal;
-    /// `None`: with one of them that is not known.
+    /// The oldest of the times at which anti-entropy last found this replica in sync with each
+    /// other replica of the partition. `None` if that time is unknown for any of them.
     pub checked_at_ms: Option<u64>,
-    /// Keys those comparisons left unlike, wherever on the ring.
+    /// The number of keys that anti-entropy with those replicas left divergent, anywhere on the
+    /// ring.
     pub differing: u64,
 }
 
-/// All that was told, ready to be asked about any partition.
+/// The combined lag reports of all members, which can be queried for any partition.
 #[derive(Debug)]
 pub struct Joined<'a> {
     asked: &'a [Asked],
-    /// How each node compares with the others.
+    /// The anti-entropy status of each pair of nodes.
     checks: BTreeMap<Uid, BTreeMap<Uid, Check>>,
 }
 
 impl<'a> Joined<'a> {
-    /// Joins what the members told.
+    /// Combines the members' reports.
     pub fn of(asked: &'a [Asked]) -> Self {
         let told: Vec<_> = asked
             .iter()
@@ -60,8 +63,9 @@ impl<'a> Joined<'a> {
         Self { asked, checks }
     }
 
-    /// The lag of `of` in a partition that `replicas` hold, of 2^`bits`. Where partitions are
-    /// smaller than arcs, an arc's lag counts in each partition of it.
+    /// Returns the lag of `target` in `partition`, which is one of 2^`bits` partitions and is
+    /// stored on `replicas`. If partitions are smaller than arcs, an arc's lag is counted in each
+    /// of its partitions.
     pub fn lag(&self, of: Uid, partition: u32, bits: u32, replicas: &[Uid]) -> ReplicaLag {
         let mut lag = ReplicaLag { known: true, ..ReplicaLag::default() };
         for asked in self.asked.iter().filter(|asked| asked.node != of) {
@@ -72,7 +76,7 @@ impl<'a> Joined<'a> {
             let Some(total) = told.kept.get(&of) else { continue };
             lag.known &= !total.overflowed;
             match arcs.get(&of) {
-                None => lag.known &= total.keys == 0, // not counted yet
+                None => lag.known &= total.keys == 0, // the hints have not been counted by arc yet
                 Some(arcs) => {
                     for (_, kept) in arcs.range(arcs_of(partition, bits)) {
                         lag.keys += kept.keys;
@@ -93,7 +97,7 @@ impl<'a> Joined<'a> {
     }
 }
 
-/// The arcs of which a partition has at least a part.
+/// Returns the arcs that overlap a partition.
 fn arcs_of(partition: u32, bits: u32) -> RangeInclusive<u16> {
     let (first, last) = match bits <= ARC_BITS {
         true => {
@@ -115,7 +119,8 @@ mod tests {
         Kept { keys, bytes: keys * 10, since_ms, ..Kept::default() }
     }
 
-    /// Node `i` keeps `arcs` for node 9, and was level with it at 100 + i.
+    /// Returns a report in which node `i` holds the hints in `arcs` for node 9 and was last in sync
+    /// with it at time 100 + `i`.
     fn asked(i: u64, arcs: &[(u16, Kept)]) -> Asked {
         let total = Kept { keys: arcs.iter().map(|(_, kept)| kept.keys).sum(), ..kept(0, 1) };
         let check = Check { matched_at_ms: Some(100 + i), ..Check::default() };
@@ -141,7 +146,7 @@ mod tests {
         let all = [
             asked(1, &[(4, kept(2, 700)), (9, kept(5, 300))]),
             asked(2, &[(7, kept(1, 500))]),
-            unheard(9), // what the lagging one itself would say is not needed
+            unheard(9), // the lagging node's own report is not needed
         ];
         let joined = Joined::of(&all);
         let replicas = [Uid(1), AWAY, Uid(2)];
@@ -157,7 +162,7 @@ mod tests {
         let lag = |all: &[Asked]| Joined::of(all).lag(AWAY, 1, 8, &replicas);
         assert!(!lag(&[asked(1, &[]), unheard(2)]).known);
         let partly = lag(&[asked(1, &[(4, kept(2, 700))]), unheard(2)]);
-        assert_eq!((partly.since_ms, partly.known), (700, false), "so much or more");
+        assert_eq!((partly.since_ms, partly.known), (700, false), "the lag should be a lower bound");
         let mut counting = asked(1, &[(4, kept(2, 700))]);
         counting.told.as_mut().unwrap().1.clear();
         assert!(!lag(&[counting]).known);
@@ -173,7 +178,7 @@ mod tests {
         let checked = |replicas: &[Uid]| joined.lag(AWAY, 0, 8, replicas).checked_at_ms;
         assert_eq!(checked(&[Uid(1), AWAY, Uid(2)]), Some(101));
         assert_eq!(checked(&[AWAY, Uid(2)]), Some(102));
-        assert_eq!(checked(&[AWAY, Uid(2), Uid(3)]), None, "never compared with one");
+        assert_eq!(checked(&[AWAY, Uid(2), Uid(3)]), None, "one replica was never compared");
         let mut unlike = asked(1, &[]);
         unlike.told.as_mut().unwrap().0.checks.get_mut(&AWAY).unwrap().differing = 4;
         let lag = Joined::of(&[unlike, unheard(9)]).lag(AWAY, 0, 8, &[Uid(1), AWAY]);

@@ -1,9 +1,12 @@
-//! What requests of a partition do, as nodes are: the rules by which `read` and `write` succeed, and
-//! by which the coordinator's `get` and `put` choose who takes part, as counts. All that operators
-//! are told of it goes by these: the verdict, what is safe to stop, what a quorum means.
+//! Predicts which requests a partition can serve, given the state of the nodes.
 //!
-//! The requests are those of a client that goes to another node where one refuses for its own sake:
-//! because it is drained, or its disk is full.
+//! This module restates as counts the rules by which `read` and `write` succeed, and by which the
+//! coordinator's `get` and `put` choose replicas. Everything reported to operators about
+//! availability is derived from it: the health summary, which nodes are safe to stop, and the fault
+//! tolerance of a quorum setting.
+//!
+//! The model assumes that a client retries on another node if a node rejects the request for a
+//! local reason: it is drained, or its disk is full.
 
 use crate::id::{KeyspaceId, Uid};
 use crate::placement::history::History;
@@ -13,36 +16,37 @@ use crate::placement::preference::{self, FALLBACKS_MAX, Parties};
 use proto_base::token::Token;
 use std::collections::BTreeSet;
 
-/// How nodes are.
+/// The current state of the cluster's nodes.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Present {
-    /// Those that are up.
+    /// The nodes that are up.
     pub up: BTreeSet<Uid>,
-    /// Of them, those that have not lost data, or are level again.
+    /// The nodes that are up and count toward read quorums, because they have not lost data or are
+    /// in sync again.
     pub voting: BTreeSet<Uid>,
-    /// Those whose disk is full: they take no puts.
+    /// The nodes whose disks are full. They reject puts.
     pub full: BTreeSet<Uid>,
-    /// Those that take no client requests, and stay replicas.
+    /// The drained nodes. They reject client requests but remain replicas.
     pub drained: BTreeSet<Uid>,
 }
 
-/// The same at a glance, perhaps with one of them gone.
+/// A view of [`NodeStates`] that can treat one additional node as down.
 #[derive(Clone, Copy, Debug)]
 pub struct Nodes<'a> {
     present: &'a Present,
     gone: Option<Uid>,
-    /// How many take client requests.
+    /// The number of nodes that accept client requests.
     serving: i32,
 }
 
 impl<'a> Nodes<'a> {
-    /// As they are.
+    /// Creates a view of the actual node states.
     pub fn new(present: &'a Present) -> Self {
         let serving = present.up.iter().filter(|uid| !present.drained.contains(uid)).count();
         Self { present, gone: None, serving: serving as i32 }
     }
 
-    /// Without this one.
+    /// Returns a view in which the given node is down.
     pub fn without(self, uid: Uid) -> Self {
         Self { gone: Some(uid), serving: self.serving - i32::from(self.serves(uid)), ..self }
     }
@@ -55,7 +59,7 @@ impl<'a> Nodes<'a> {
         self.is_up(uid) && self.present.voting.contains(&uid)
     }
 
-    /// Whether it is sent puts.
+    /// Returns whether the node is up and has disk space for puts.
     fn has_room(&self, uid: Uid) -> bool {
         self.is_up(uid) && !self.present.full.contains(&uid)
     }
@@ -64,63 +68,64 @@ impl<'a> Nodes<'a> {
         self.is_up(uid) && !self.present.drained.contains(&uid)
     }
 
-    /// Whether it takes a put from a client, or from a node that is no replica.
+    /// Returns whether the node can coordinate a put sent by a client or forwarded by a
+    /// non-replica.
     fn coordinates(&self, uid: Uid) -> bool {
         self.serves(uid) && self.has_room(uid)
     }
 }
 
-/// What becomes of gets, or of puts.
+/// The availability of one request type (gets or puts) in a partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Answers {
-    /// Whether some fail.
+    /// Whether some requests fail.
     pub fail: bool,
-    /// Replicas that are there beyond those needed. Below 0 they are too few: then fallbacks make up
-    /// for them, or requests fail.
+    /// The number of available replicas beyond the quorum. If it is negative, fallbacks must make
+    /// up the difference or requests fail.
     pub spare: i32,
 }
 
-/// What requests of one partition of a keyspace do.
+/// The availability of one partition of a keyspace.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Service {
-    /// Gets of keys that are there. Where W of strict replicas are not up, those of a key whose copies
-    /// differ may fail besides: then puts fail too.
+    /// The availability of gets for existing keys. In a strict keyspace with fewer than W replicas
+    /// up, a get can also fail if the key's copies diverge; puts fail in that case too.
     pub gets: Answers,
-    /// Puts. Deletes are also taken where disks are full.
+    /// The availability of puts. Unlike puts, deletes are also accepted by nodes with full disks.
     pub puts: Answers,
 }
 
 impl Service {
-    /// Whether some request fails.
+    /// Returns whether some gets or puts fail.
     pub fn fails(&self) -> bool {
         self.gets.fail || self.puts.fail
     }
 
-    /// Whether replicas alone are too few for R or W.
+    /// Returns whether the available replicas, without fallbacks, are fewer than R or W.
     pub fn is_short(&self) -> bool {
         self.spare() < 0
     }
 
-    /// Replicas beyond those that R and W need.
+    /// Returns the number of available replicas beyond those that R and W require.
     pub fn spare(&self) -> i32 {
         self.gets.spare.min(self.puts.spare)
     }
 }
 
-/// A partition of a keyspace, and who has a part in its requests.
+/// A partition of a keyspace and the replica sets that serve its requests.
 #[derive(Debug)]
 pub struct Partition<'a> {
     history: &'a History,
     keyspace: KeyspaceId,
     token: Token,
     mode: Mode,
-    /// How many answers a get waits for.
+    /// The number of responses that a get waits for.
     r: u8,
     parties: Parties,
 }
 
-/// The partitions of a keyspace, in ring order. `keyspace`: as the newest layout has it, or with
-/// another R, W and mode.
+/// Returns the partitions of a keyspace in ring order. `keyspace` is the definition from the newest
+/// layout, optionally with a different R, W or mode.
 pub fn partitions<'a>(
     history: &'a History,
     keyspace: &'a Keyspace,
@@ -129,20 +134,20 @@ pub fn partitions<'a>(
 }
 
 impl<'a> Partition<'a> {
-    /// One of 2^[`History::bits`].
+    /// Creates the model of `partition`, which is one of 2^[`History::bits`] partitions.
     fn new(history: &'a History, keyspace: &Keyspace, partition: u32) -> Self {
         let (id, head) = (keyspace.id(), history.head());
         let token = Token::range(partition, history.bits()).0;
         let asked = |it: &Keyspace| (it.r, it.w);
         let as_it_is = head.keyspace_by_id(id).is_some_and(|it| asked(it) == asked(keyspace));
-        // By far the most have one set of replicas.
+        // Fast path: most partitions have a single replica set.
         let is_open = history.open_parts().binary_search(&(id, partition)).is_ok();
         let parties = match is_open {
             false => settled(history, keyspace, token),
             true => {
                 let parties =
                     preference::parties(history, id, token, (!as_it_is).then_some(keyspace.w));
-                parties.expect("the newest layout has the keyspace")
+                parties.expect("keyspace should exist in the newest layout")
             }
         };
         let there = parties.write[0].members.len() as u8;
@@ -150,17 +155,17 @@ impl<'a> Partition<'a> {
         Self { history, keyspace: id, token, mode: keyspace.mode, r, parties }
     }
 
-    /// All its replicas, whichever set they are of.
+    /// Returns the primary replicas of all active replica sets.
     pub fn homes(&self) -> &[Uid] {
         &self.parties.homes
     }
 
-    /// How many copies there are that hold what they should, on these nodes.
+    /// Returns the number of complete copies of the partition on the nodes in `up`.
     pub fn copies(&self, up: &BTreeSet<Uid>) -> u8 {
         self.parties.read.iter().filter(|uid| up.contains(uid)).count() as u8
     }
 
-    /// What its requests do.
+    /// Returns the availability of gets and puts in this partition.
     pub fn service(&self, nodes: &Nodes<'_>) -> Service {
         Service { gets: self.gets(nodes), puts: self.puts(nodes) }
     }
@@ -169,13 +174,13 @@ impl<'a> Partition<'a> {
         let (read, r) = (&self.parties.read, i32::from(self.r));
         if self.mode == Mode::Strict {
             let voters = count(&self.parties.readers(self.r), |uid| nodes.votes(uid));
-            // What is returned has to be on W of every other set first.
+            // A result must be stored on W replicas of every other set before it is returned.
             let others = self.parties.write[1..].iter();
             let held = others.map(|set| beyond(set, |uid| nodes.is_up(uid)));
             let spare = held.chain([voters - r, nodes.serving - 1]).min().unwrap_or(0);
             return Answers { fail: spare < 0, spare };
         }
-        // One that votes has to say that a key is absent.
+        // Only a replica that counts toward read quorums can confirm that a key is absent.
         let voters = count(read, |uid| nodes.votes(uid));
         let readers = count(read, |uid| nodes.is_up(uid));
         let spare = (readers - r).min(voters - 1).min(nodes.serving - 1);
@@ -195,14 +200,15 @@ impl<'a> Partition<'a> {
             Mode::Sloppy if coordinators > 0 => {
                 !self.is_stored_with(nodes, count(&self.stand_ins(), |uid| nodes.has_room(uid)))
             }
-            // A replica that is up is left to coordinate, though it refuses.
+            // If any replica is up, the put is forwarded to it, even though it rejects the put.
             Mode::Sloppy if homes.iter().any(|uid| nodes.is_up(*uid)) => true,
             Mode::Sloppy => !self.is_stored_with(nodes, self.alone(nodes)),
         };
         Answers { fail, spare }
     }
 
-    /// With no replica up: how many others store a put, whichever of them coordinates it.
+    /// Returns how many non-replicas store a put when no replica is up, whichever of them
+    /// coordinates it.
     fn alone(&self, nodes: &Nodes<'_>) -> i32 {
         let stand_ins = self.stand_ins();
         let stored = count(&stand_ins, |uid| nodes.has_room(uid));
@@ -213,8 +219,9 @@ impl<'a> Partition<'a> {
         }
     }
 
-    /// Whether every set has its W with so many fallbacks: they stand in for the first replicas that
-    /// do not take the put, and which these are is another matter for each key.
+    /// Returns whether every replica set reaches W with the given number of fallbacks. Fallbacks
+    /// replace the first replicas in the preference list that do not accept the put. That order
+    /// depends on the key, so every rotation is checked.
     fn is_stored_with(&self, nodes: &Nodes<'_>, fallbacks: i32) -> bool {
         let Parties { write, homes, .. } = &self.parties;
         let turning = write[0].members.len();
@@ -228,24 +235,24 @@ impl<'a> Partition<'a> {
         })
     }
 
-    /// Members that are no replicas.
+    /// Returns the members that are not replicas of this partition.
     fn others(&self) -> impl Iterator<Item = Uid> {
         let members = self.history.head().members().iter().map(|member| member.uid);
         members.filter(|uid| !self.parties.homes.contains(uid))
     }
 
-    /// Who may stand in for its replicas, in no order.
+    /// Returns the nodes that may act as fallbacks for this partition, in no particular order.
     fn stand_ins(&self) -> Vec<Uid> {
         let others: Vec<Uid> = self.others().collect();
         if others.len() <= FALLBACKS_MAX {
-            return others; // quicker than to look who comes first
+            return others; // faster than computing the preference order
         }
         let head = self.history.head();
         preference::stand_ins(head, self.keyspace, self.token, &self.parties.homes)
     }
 
-    /// How many more nodes may go down, whichever they are, before a get fails, and before a put does.
-    /// While copies move it may be more.
+    /// Returns how many more arbitrary nodes can go down without any get failing, and the same
+    /// number for puts. During rebalancing, the numbers are lower bounds.
     pub fn survives(&self, nodes: &Nodes<'_>) -> (u8, u8) {
         let Service { gets, puts } = self.service(nodes);
         let most = |answers: Answers, with_fallbacks: &dyn Fn() -> i32| match self.mode {
@@ -274,7 +281,7 @@ impl<'a> Partition<'a> {
         let store = beyond(set, |uid| nodes.has_room(uid))
             + count(&self.stand_ins(), |uid| nodes.has_room(uid));
         let coordinators = count(homes, |uid| nodes.coordinates(uid));
-        // Others coordinate only with no replica up.
+        // Non-replicas coordinate only if no replica is up.
         let all_do = coordinators == count(homes, |uid| nodes.is_up(uid));
         let others =
             if all_do { self.others().filter(|uid| nodes.coordinates(*uid)).count() } else { 0 };
@@ -282,7 +289,7 @@ impl<'a> Partition<'a> {
     }
 }
 
-/// The parties of a partition that has one set of replicas.
+/// Returns the replica sets of a partition that is not in a layout transition.
 fn settled(history: &History, keyspace: &Keyspace, token: Token) -> Parties {
     let head = history.head();
     let row = head.replicas(keyspace.n, head.partition_of(token));
@@ -303,7 +310,7 @@ fn count(uids: &[Uid], is: impl Fn(Uid) -> bool) -> i32 {
     uids.iter().filter(|uid| is(**uid)).count() as i32
 }
 
-/// How many of a set there are beyond what it needs.
+/// Returns how many members of `set` satisfy `predicate`, minus the set's write quorum.
 fn beyond(set: &WriteSet, is: impl Fn(Uid) -> bool) -> i32 {
     count(&set.members, is) - i32::from(set.needed)
 }
@@ -323,8 +330,8 @@ mod tests {
     use proptest::prelude::*;
     use std::sync::LazyLock;
 
-    /// Nodes that answer at once, each as it is, around the real machines: what the coordinator does
-    /// with them.
+    /// A simulated cluster that drives the real read and write state machines as the coordinator
+    /// does. Nodes respond immediately, according to their state.
     struct World<'a> {
         history: &'a History,
         keyspace: &'a Keyspace,
@@ -341,7 +348,7 @@ mod tests {
             self.present.full.contains(&uid)
         }
 
-        /// Who takes client requests.
+        /// Returns the nodes that accept client requests.
         fn entries(&self) -> impl Iterator<Item = Uid> {
             self.present.up.iter().copied().filter(|uid| !self.present.drained.contains(uid))
         }
@@ -351,13 +358,13 @@ mod tests {
             preference::parties(self.history, self.keyspace.id(), self.token, w).unwrap()
         }
 
-        /// Where the key is.
+        /// Returns the layout, keyspace and token that locate the key.
         fn place(&self) -> (&Layout, KeyspaceId, Token) {
             (self.history.head(), self.keyspace.id(), self.token)
         }
 
-        /// Whether a put that a client gives this node is stored; `None`: it refuses, and another may
-        /// take it.
+        /// Sends a put to node `at` and returns whether it is stored. Returns `None` if the node
+        /// rejects the put and another node may accept it.
         fn put(&self, at: Uid, is_forwarded: bool) -> Option<bool> {
             let parties = self.parties();
             let writer = Writer {
@@ -372,7 +379,7 @@ mod tests {
             let is_up = |uid| self.is_up(uid);
             match writer.coordinator(is_up) {
                 Coordinator::Here => self.coordinate(at),
-                Coordinator::Elsewhere => panic!("only replicas are given what others were"),
+                Coordinator::Elsewhere => panic!("puts should be forwarded only to replicas"),
                 Coordinator::Replica => {
                     let takes = |home: &Uid| self.entries().any(|uid| uid == *home);
                     let mut order = writer.order(|_| Rank::up(0)).into_iter().filter(takes);
@@ -399,7 +406,8 @@ mod tests {
             Some(ends.any(|step| step == WriteStep::Answer))
         }
 
-        /// Whether a get that a client gives this node is answered, with the key on these nodes.
+        /// Sends a get to node `at` and returns whether it succeeds when the key is stored on
+        /// `holders`.
         fn get(&self, at: Uid, holders: &BTreeSet<Uid>) -> bool {
             let parties = self.parties();
             let own = (self.keyspace.r, self.keyspace.w);
@@ -430,7 +438,7 @@ mod tests {
                     ReadStep::Repair(uid) => read.repair_ended(uid, self.is_up(uid)),
                 });
             }
-            panic!("neither answered nor failed");
+            panic!("the read ended without a result or a failure");
         }
     }
 
@@ -443,7 +451,8 @@ mod tests {
         Object::from_parts(clock, [(dot, record)])
     }
 
-    /// Clusters of several sizes and N; the last of them in the middle of getting a node more.
+    /// Clusters with various sizes and values of N. The last ones are in the middle of adding a
+    /// node.
     static HISTORIES: LazyLock<Vec<History>> = LazyLock::new(|| {
         let settled = [(1, 1), (2, 2), (3, 3), (4, 2), (5, 3), (6, 1), (7, 5), (24, 3)];
         let first = |(nodes, n): (usize, u8)| {
@@ -466,7 +475,7 @@ mod tests {
         histories
     });
 
-    /// Nodes as chance has them, and who asks for what.
+    /// Random node states, together with the keyspace and partition under test.
     #[derive(Clone, Debug)]
     struct State {
         history: usize,
@@ -484,8 +493,8 @@ mod tests {
             Partition::new(self.history(), &self.keyspace, self.partition)
         }
 
-        /// Whether some get, and some put, fails, whichever node is asked and whichever replica's turn
-        /// it is.
+        /// Runs requests through every node and every rotation of the replicas. Returns whether any
+        /// get failed and whether any put failed.
         fn tried(&self) -> (bool, bool) {
             let Self { keyspace, present, .. } = self;
             let (mut gets_fail, mut puts_fail) = (false, false);
@@ -494,7 +503,8 @@ mod tests {
                 let token = Token(token.0 + turn);
                 let world = World { history: self.history(), keyspace, present, token };
                 let homes: BTreeSet<Uid> = world.parties().homes.into_iter().collect();
-                // Strict replicas that are up agree; of sloppy ones those that are down may know more.
+                // In a strict keyspace, the replicas that are up agree. In a sloppy one, the
+                // replicas that are down may have newer data.
                 let down = homes.difference(&present.up).copied().collect();
                 let holders = [homes, down];
                 let holders = &holders[..if keyspace.mode == Mode::Strict { 1 } else { 2 }];
@@ -509,7 +519,7 @@ mod tests {
         }
     }
 
-    /// From all well to nearly all gone.
+    /// Generates states that range from a healthy cluster to one with almost all nodes down.
     fn states() -> impl Strategy<Value = State> {
         let odds = prop::collection::vec(prop::array::uniform4(0u8..10), 25);
         let quorum = (1u8..=5, 1u8..=5, any::<bool>());
@@ -540,7 +550,7 @@ mod tests {
         fn what_is_said_of_requests_is_what_they_do(state in states()) {
             let said = state.partition().service(&Nodes::new(&state.present));
             prop_assert_eq!((said.gets.fail, said.puts.fail), state.tried(), "{:?}", said);
-            // Fallbacks make up for replicas in sloppy keyspaces alone.
+            // Fallbacks make up for missing replicas only in sloppy keyspaces.
             let is_strict = state.keyspace.mode == Mode::Strict;
             prop_assert!(said.is_short() == said.fails() || (said.is_short() && !is_strict));
         }

@@ -1,65 +1,74 @@
-//! What a replica lacks, as far as anybody knows: from what the others keep for it and from the
-//! comparisons with them.
+//! Estimates the lag of a replica from the hints that other nodes hold for it and from anti-entropy
+//! results.
 
 use crate::id::Uid;
 use std::collections::BTreeMap;
 
-/// What one node keeps for another, as that one last told.
+/// Statistics about the hints that one node holds for another, as last reported by the holder.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Kept {
-    /// Keys.
+    /// The number of hinted keys.
     pub keys: u64,
-    /// Bytes of them.
+    /// The total size of the hints, in bytes.
     pub bytes: u64,
-    /// No hint is older, Unix milliseconds; 0: there is none.
+    /// A lower bound on the creation time of the hints, in Unix milliseconds; 0 if there are no
+    /// hints.
     pub since_ms: u64,
-    /// More is missing than is kept: there was no room for another, or some were dropped.
+    /// Whether the target missed more writes than the hints cover, because hint storage was full or
+    /// hints were dropped.
     pub overflowed: bool,
-    /// The last time, Unix milliseconds.
+    /// The time of the last overflow, in Unix milliseconds.
     pub overflowed_at_ms: u64,
 }
 
-/// How a node's copies last compared with another's, as one of the two tells.
+/// The latest anti-entropy results for a pair of nodes, as reported by one of them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Check {
-    /// When all was found equal, or made so, Unix milliseconds; `None`: not since it started.
+    /// The last time the two nodes were found or brought fully in sync, in Unix milliseconds.
+    /// `None` if that has not happened since the reporting node started.
     pub matched_at_ms: Option<u64>,
-    /// Keys that the last try found unlike, and could not make equal.
+    /// The number of divergent keys that the last round could not repair.
     pub differing: u64,
-    /// When that ended, Unix milliseconds; 0: none has.
+    /// The time the last round ended, in Unix milliseconds; 0 if no round has ended.
     pub tried_at_ms: u64,
 }
 
-/// What a node last told of itself and the others.
+/// A node's latest report of its pending hints and anti-entropy results.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Told {
-    /// What it keeps, and for whom.
+    /// The pending hints, by target node.
     pub kept: BTreeMap<Uid, Kept>,
-    /// Its comparisons: every node it shares copies with is named.
+    /// The anti-entropy status, with an entry for every node that shares a partition with the
+    /// reporter.
     pub checks: BTreeMap<Uid, Check>,
 }
 
-/// What a node is known to lack.
+/// The known replication lag of a node.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Lag {
-    /// Since when, Unix milliseconds, at the earliest; 0: nothing is known to be missing.
+    /// The earliest time since which writes may be missing, in Unix milliseconds; 0 if no writes
+    /// are known to be missing.
     pub since_ms: u64,
-    /// Writes kept for it, each key once for every node that keeps it.
+    /// The number of hints pending for the node. A key is counted once for each node that holds a
+    /// hint for it.
     pub keys: u64,
-    /// Bytes of them.
+    /// The total size of the pending hints, in bytes.
     pub bytes: u64,
-    /// More is missing than is kept.
+    /// Whether more writes are missing than the hints cover.
     pub more: bool,
-    /// Nodes that have not told lately. With any, nothing missing is not known to be nothing.
+    /// The names of the nodes that have not reported recently. Unless this list is empty, a lag of
+    /// zero means that the lag is unknown.
     pub unheard: Vec<String>,
-    /// The longest ago that a comparison with one of those it shares copies with found all equal,
-    /// Unix milliseconds; `None`: of one of them that is not known.
+    /// The oldest of the times at which anti-entropy last found this node in sync with each node it
+    /// shares partitions with, in Unix milliseconds. `None` if that time is unknown for any of
+    /// them.
     pub checked_at_ms: Option<u64>,
-    /// Keys that comparisons found unlike and could not make equal.
+    /// The number of divergent keys that anti-entropy could not repair.
     pub differing: u64,
 }
 
-/// The lag of `of`, from what every member last told; `None`: it was not heard lately.
+/// Estimates the lag of `target` from the latest report of every member. A report is `None` if the
+/// member has not responded recently.
 pub fn reckon(of: Uid, told: &[(Uid, String, Option<Told>)]) -> Lag {
     let mut lag = Lag::default();
     for (_, name, told) in told.iter().filter(|(node, ..)| *node != of) {
@@ -81,7 +90,8 @@ pub fn reckon(of: Uid, told: &[(Uid, String, Option<Told>)]) -> Lag {
         lag.checked_at_ms = checks.values().map(|check| check.matched_at_ms).min().flatten();
     }
     if lag.differing > 0 {
-        // Since when they differ nobody knows: not before all was equal.
+        // The time of divergence is unknown, but it cannot be before the replicas were last in
+        // sync.
         let unlike = checks.values().filter(|check| check.differing > 0);
         let since = unlike.filter_map(|check| check.matched_at_ms).min();
         lag.since_ms = earlier(lag.since_ms, since.unwrap_or(0));
@@ -90,8 +100,9 @@ pub fn reckon(of: Uid, told: &[(Uid, String, Option<Told>)]) -> Lag {
     lag
 }
 
-/// How `of` compares with each that it shares copies with. Both of a pair do rounds: the later
-/// match counts, and what the later try left unlike.
+/// Returns the anti-entropy status between `target` and each node it shares partitions with. Both
+/// nodes of a pair run rounds, so this takes the later match time and the divergent key count of
+/// the later round.
 pub(super) fn checks(of: Uid, told: &[(Uid, String, Option<Told>)]) -> BTreeMap<Uid, Check> {
     let mut checks: BTreeMap<Uid, Check> = BTreeMap::new();
     let mut add = |other: Uid, check: &Check| {
@@ -111,28 +122,29 @@ pub(super) fn checks(of: Uid, told: &[(Uid, String, Option<Told>)]) -> BTreeMap<
     checks
 }
 
-/// A replica lacks what another has, as far as anybody knows.
+/// Evidence that one replica may lack data that another replica has.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Gap {
-    /// How that is known.
+    /// The kind of evidence.
     pub by: Evidence,
-    /// When the two were last found equal, Unix milliseconds; `None`: not since they started.
+    /// The last time the two replicas were in sync, in Unix milliseconds. `None` if that has not
+    /// happened since they started.
     pub matched_at_ms: Option<u64>,
 }
 
-/// How it is known that one replica lacks what another has.
+/// The reason to believe that one replica lacks data that another has.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Evidence {
-    /// The other kept writes for it, or gave up some that it kept.
+    /// The other replica held hints for this one, or dropped some.
     Kept,
-    /// Comparing them left keys unlike.
+    /// Anti-entropy between the two replicas left divergent keys.
     Compared,
-    /// Nobody who is up has heard the other: nothing says that it does not.
+    /// No live node has a report from the other replica, so missing data cannot be ruled out.
     Silence,
 }
 
-/// What `of` lacks of what `other` has, which is dead. `told`: what all last told, `other` at
-/// `heard_at_ms`.
+/// Returns the evidence, if any, that `target` lacks data that the dead node `other` had. `reports`
+/// holds the latest report of every member; the one from `other` was received at `heard_at_ms`.
 pub fn gap(
     of: Uid,
     (other, heard_at_ms): (Uid, u64),
@@ -143,7 +155,7 @@ pub fn gap(
     let gap = |by| Some(Gap { by, matched_at_ms: check.matched_at_ms });
     let Some(last_word) = last_word else { return gap(Evidence::Silence) };
     let kept = last_word.kept.get(&of).copied().unwrap_or_default();
-    // What was there when a comparison began that left all equal is on both.
+    // Data that existed at the start of a fully successful anti-entropy round is on both replicas.
     let is_since = |at_ms: u64| check.matched_at_ms.is_none_or(|matched| matched <= at_ms);
     match () {
         () if kept.keys > 0 && is_since(heard_at_ms) => gap(Evidence::Kept),
@@ -153,7 +165,7 @@ pub fn gap(
     }
 }
 
-/// The earlier of two moments of which 0 is none.
+/// Returns the earlier of two timestamps, treating 0 as unset.
 pub(super) fn earlier(one: u64, other: u64) -> u64 {
     match (one, other) {
         (0, at) | (at, 0) => at,
@@ -169,7 +181,8 @@ mod tests {
         Kept { keys, bytes: keys * 10, since_ms, ..Kept::default() }
     }
 
-    /// What node `i` of `told` keeps for node 9 and when it last matched with it.
+    /// Returns the lag of node 9. Each element gives the hints that one node holds for node 9 and
+    /// the time the two were last in sync.
     fn lag(told: &[Option<(Kept, Option<u64>)>]) -> Lag {
         let one = |(i, told): (usize, &Option<(Kept, Option<u64>)>)| {
             let told = told.map(|(kept, matched_at_ms)| Told {
@@ -200,15 +213,16 @@ mod tests {
             lag(&told).checked_at_ms
         };
         assert_eq!(at(&[Some(300), Some(200)]), Some(200));
-        assert_eq!(at(&[Some(300), None]), None, "never compared with one of them");
-        assert_eq!(at(&[]), None, "shares nothing");
-        // The node itself was heard and says the same, later.
+        assert_eq!(at(&[Some(300), None]), None, "one node was never compared");
+        assert_eq!(at(&[]), None, "the node shares no partitions");
+        // The target node itself reports a later match.
         let check = |at| Check { matched_at_ms: Some(at), ..Check::default() };
         let own = Told { checks: [(Uid(1), check(400))].into(), ..Told::default() };
         let other = Told { checks: [(Uid(9), check(300))].into(), ..Told::default() };
         let told = [(Uid(9), "n9".into(), Some(own)), (Uid(1), "n1".into(), Some(other.clone()))];
         assert_eq!(reckon(Uid(9), &told).checked_at_ms, Some(400));
-        // Neither it nor one of the others was heard: whether they match, nobody knows.
+        // Neither the target nor one of its peers has reported, so it is unknown whether they are
+        // in sync.
         let told = [
             (Uid(9), "n9".into(), None),
             (Uid(1), "n1".into(), Some(other)),
@@ -220,7 +234,7 @@ mod tests {
     #[test]
     fn a_replica_lacks_what_another_kept_for_it_until_the_two_were_compared() {
         let (one, dead) = (Uid(1), Uid(9));
-        // The dead one was heard last at 1000.
+        // The dead node last reported at time 1000.
         let gap_of = |kept: Kept, check: Check| {
             let last = Told { kept: [(one, kept)].into(), ..Told::default() };
             let own = Told { checks: [(dead, check)].into(), ..Told::default() };
@@ -230,13 +244,13 @@ mod tests {
         let matched = |at| Check { matched_at_ms: Some(at), ..Check::default() };
         let found = |by, at| Some(Gap { by, matched_at_ms: Some(at) });
         assert_eq!(gap_of(kept(0, 0), matched(500)), None);
-        assert_eq!(gap_of(kept(0, 0), Check::default()), None, "nothing says that it lacks any");
+        assert_eq!(gap_of(kept(0, 0), Check::default()), None, "there is no evidence of missing data");
         assert_eq!(gap_of(kept(3, 700), matched(900)), found(Evidence::Kept, 900));
         assert_eq!(gap_of(kept(3, 700), matched(1100)), None);
-        // Some were dropped at 800.
+        // Some hints were dropped at time 800.
         let dropped = Kept { overflowed: true, overflowed_at_ms: 800, ..kept(0, 0) };
         assert_eq!(gap_of(dropped, matched(700)), found(Evidence::Kept, 700));
-        assert_eq!(gap_of(dropped, matched(900)), None, "compared since");
+        assert_eq!(gap_of(dropped, matched(900)), None, "anti-entropy has run since the overflow");
         assert!(gap_of(dropped, Check::default()).is_some_and(|gap| gap.matched_at_ms.is_none()));
         let unlike = Check { differing: 2, tried_at_ms: 950, ..matched(400) };
         assert_eq!(gap_of(kept(0, 0), unlike), found(Evidence::Compared, 400));
@@ -251,7 +265,7 @@ mod tests {
         let told = Told { checks: [(Uid(9), check)].into(), ..Told::default() };
         let lag = reckon(Uid(9), &[(Uid(1), "n1".into(), Some(told))]);
         assert_eq!((lag.differing, lag.since_ms, lag.more), (4, 50, false));
-        // The other side matched before that, and then tried again.
+        // The target matched earlier and then ran another round.
         let differing = |tried_at_ms| {
             let own = Check { matched_at_ms: Some(70), differing: 0, tried_at_ms };
             let own = Told { checks: [(Uid(1), own)].into(), ..Told::default() };

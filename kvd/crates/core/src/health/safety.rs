@@ -1,5 +1,6 @@
-//! Which node may be stopped, what a quorum means, and what goes with nodes that are dead, as things
-//! are: while copies move, by every set of replicas that requests have to heed.
+//! Determines which nodes are safe to stop, how many failures a quorum setting tolerates, and which
+//! data is lost with dead nodes. During rebalancing, every active replica set is taken into
+//! account.
 
 use crate::health::availability::{Nodes, Present, partitions};
 use crate::health::lag::{Evidence, Gap};
@@ -8,24 +9,24 @@ use crate::placement::history::{Config, History};
 use crate::placement::layout::{Keyspace, Layout, Mode};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What requests would meet if a node stopped.
+/// The effect on availability of stopping one node.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Safety {
-    /// Partitions that would have fewer replicas than R or W of some keyspace, also those that have
-    /// now.
+    /// The number of partitions that would have fewer replicas than R or W in some keyspace,
+    /// including those that already do.
     pub partitions: u32,
-    /// The keyspaces in which, by name.
+    /// The names of the affected keyspaces.
     pub keyspaces: BTreeSet<String>,
 }
 
 impl Safety {
-    /// Whether none would.
+    /// Returns whether every partition would keep its read and write quorums.
     pub fn is_safe(&self) -> bool {
         self.partitions == 0
     }
 }
 
-/// Partitions that are below R or W of a keyspace, and the keyspaces.
+/// The partitions that have fewer replicas than R or W, and the names of the affected keyspaces.
 type Below = (BTreeSet<u32>, BTreeSet<String>);
 
 fn is_below(below: &mut Below, partition: u32, keyspace: &Keyspace) {
@@ -35,9 +36,8 @@ fn is_below(below: &mut Below, partition: u32, keyspace: &Keyspace) {
     }
 }
 
-/// For each of the nodes that are up, what requests would meet without it, all else as it is.
-/// Fallbacks are not counted: that a write may be kept elsewhere for a while is no reason to stop a
-/// node.
+/// Returns, for each node that is up, the effect of stopping only that node. Fallbacks are not
+/// counted, because storing writes elsewhere temporarily does not make it safe to stop a node.
 pub fn without_each(history: &History, present: &Present) -> BTreeMap<Uid, Safety> {
     let nodes = Nodes::new(present);
     let (mut whoever_stops, mut by_node) = (Below::default(), BTreeMap::<Uid, Below>::new());
@@ -47,7 +47,7 @@ pub fn without_each(history: &History, present: &Present) -> BTreeMap<Uid, Safet
                 is_below(&mut whoever_stops, at, keyspace);
                 continue;
             }
-            // One that is no replica makes no difference here.
+            // Stopping a non-replica does not affect this partition.
             for uid in partition.homes().iter().filter(|uid| present.up.contains(uid)) {
                 if partition.service(&nodes.without(*uid)).is_short() {
                     is_below(by_node.entry(*uid).or_default(), at, keyspace);
@@ -66,21 +66,21 @@ pub fn without_each(history: &History, present: &Present) -> BTreeMap<Uid, Safet
     present.up.iter().map(safety).collect()
 }
 
-/// What R and W mean for the requests of a keyspace, as nodes are.
+/// The availability that a keyspace's R and W provide, given the current node states.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Meaning {
-    /// Partitions of which gets fail.
+    /// The number of partitions in which gets fail.
     pub gets_fail: u32,
-    /// Of which puts do.
+    /// The number of partitions in which puts fail.
     pub puts_fail: u32,
-    /// So many more nodes may go down, whichever they are, before a get fails.
+    /// The number of additional arbitrary nodes that can go down without any get failing.
     pub gets_survive: u8,
-    /// The same for a put.
+    /// The number of additional arbitrary nodes that can go down without any put failing.
     pub puts_survive: u8,
 }
 
-/// What the R and W of `keyspace` mean, with its copies where they are. Its N is that of the newest
-/// layout.
+/// Evaluates the R and W of `keyspace` against the current replica placement. N is taken from the
+/// newest layout.
 pub fn meaning(history: &History, keyspace: &Keyspace, present: &Present) -> Meaning {
     let nodes = Nodes::new(present);
     let start = Meaning { gets_survive: u8::MAX, puts_survive: u8::MAX, ..Meaning::default() };
@@ -95,13 +95,13 @@ pub fn meaning(history: &History, keyspace: &Keyspace, present: &Present) -> Mea
     })
 }
 
-/// Of each partition of a keyspace, how many copies there are that hold what they should, on nodes
-/// that are up.
+/// Returns, for each partition of a keyspace, the number of complete copies on nodes that are up.
 pub fn copies(history: &History, keyspace: &Keyspace, up: &BTreeSet<Uid>) -> Vec<u8> {
     partitions(history, keyspace).map(|partition| partition.copies(up)).collect()
 }
 
-/// Fewest copies of any partition of any keyspace on nodes that are up and not among these.
+/// Returns the lowest number of copies of any partition in any keyspace, counting only nodes that
+/// are in `up` and not in `dead`.
 pub fn least_copies(history: &History, up: &BTreeSet<Uid>, dead: &[Uid]) -> u32 {
     let left = up.iter().copied().filter(|uid| !dead.contains(uid)).collect();
     let keyspaces = history.head().keyspaces().values();
@@ -109,7 +109,8 @@ pub fn least_copies(history: &History, up: &BTreeSet<Uid>, dead: &[Uid]) -> u32 
     least.unwrap_or(0).into()
 }
 
-/// The same once `child` is what the newest layout is: who comes is taken to be up.
+/// Returns the lowest number of live copies of any partition once the transition to `child` is
+/// complete. Joining nodes are assumed to be up.
 pub fn least_copies_after(
     history: &History,
     child: &Layout,
@@ -125,19 +126,22 @@ pub fn least_copies_after(
     all.flat_map(|n| (0..child.partitions()).map(move |p| copies(*n, p))).min().unwrap_or(0)
 }
 
-/// What goes with nodes that are dead.
+/// The data that is lost or at risk if dead nodes are removed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Loss {
-    /// Partitions of which no live copy is left.
+    /// The number of partitions that have no live copy left.
     pub gone: u32,
-    /// Of which fewer replicas are left than together have every write that W of all acknowledged.
+    /// The number of partitions with too few remaining replicas to be sure of holding every write
+    /// that W replicas acknowledged.
     pub thin: u32,
-    /// Of the others, those of which every replica that is left is known to lack something.
+    /// The number of other partitions in which every remaining replica is known to lack data that a
+    /// dead node had.
     pub ahead: u32,
 }
 
-/// What goes with `dead`, by every set that may be read: the oldest may be of no account by now, as
-/// its copies are gone. `gaps`: who is known to lack what of theirs.
+/// Estimates the data loss from removing the nodes in `dead`. Every replica set that may be read is
+/// considered, because the oldest set may already have dropped its copies. `gaps` records which
+/// nodes are known to lack data of which dead node.
 pub fn loss(
     history: &History,
     keyspace: KeyspaceId,
@@ -148,12 +152,12 @@ pub fn loss(
     let mut loss = Loss::default();
     let is_sloppy =
         history.head().keyspace_by_id(keyspace).is_some_and(|it| it.mode == Mode::Sloppy);
-    // What one lost that is up is no copy, whatever has come back of it.
+    // A live node that lost data does not count as a copy, however much it has recovered so far.
     let is_lossy = |uid: &Uid| present.up.contains(uid) && !present.voting.contains(uid);
     for partition in 0..1_u32 << history.bits() {
         let configs = history.configs_of(keyspace, partition);
         let mut others: BTreeSet<Uid> = BTreeSet::new();
-        // Not of one that has still to get it.
+        // A node that has yet to receive the partition does not count as a copy.
         let is_copy = |uid: &&Uid| {
             configs.iter().any(|it: &Config| it.members.contains(uid) && it.has_all(**uid))
         };
@@ -170,7 +174,7 @@ pub fn loss(
                 is_thin |= left.count() < config.members.len() + 1 - usize::from(config.w);
             }
         }
-        // A fallback may have what no replica has.
+        // A fallback may hold writes that no replica has.
         let is_ahead = |dead: &Uid| {
             let is_replica = configs.iter().any(|config| config.members.contains(dead));
             let counts = |gap: &Gap| is_replica || (is_sloppy && gap.by == Evidence::Kept);
@@ -214,7 +218,8 @@ mod tests {
         History::new(Layout::genesis("test", members, default).unwrap())
     }
 
-    /// Three nodes with R=W=2 and a fourth just added, which has nothing yet.
+    /// Returns a three-node cluster with R=W=2 and a fourth node that was just added and has no
+    /// data yet.
     fn joining() -> (History, Member) {
         let first = layout(&[1, 1, 1], 1);
         let mut fourth = members(&[1; 4], 1, 0);
@@ -239,12 +244,13 @@ mod tests {
         }
         let one = without(&two, *two.up.first().unwrap());
         let last = *one.up.first().unwrap();
-        assert_eq!(without_each(&history, &one)[&last].partitions, 256, "they are below already");
+        assert_eq!(without_each(&history, &one)[&last].partitions, 256, "the partitions are already below quorum");
     }
 
     #[test]
     fn the_smaller_quorum_may_fall_where_the_larger_has() {
-        // With one of three down puts of W=3 fail already; gets of R=2 would without another.
+        // With one of three nodes down, a quorum of 3 already fails, and a quorum of 2 would fail
+        // if another node stopped.
         for (r, w) in [(2, 3), (3, 2)] {
             let history = with_quorum(3, r, w, 3);
             let all = all_of(&history);
@@ -265,7 +271,7 @@ mod tests {
             assert_eq!(safety.is_safe(), uid == full, "{uid}: {safety:?}");
         }
         assert_eq!(meaning(&history, &default_of(&history), &present).puts_survive, 0);
-        // The last that takes requests.
+        // Only one node still accepts client requests.
         let drained: BTreeSet<Uid> = all.up.iter().skip(1).copied().collect();
         let present = Present { drained: drained.clone(), ..all };
         for (uid, safety) in without_each(&history, &present) {
@@ -308,12 +314,13 @@ mod tests {
         let all = all_of(&history);
         let open = history.open_parts().len() as u32;
         let old = history.head().members().iter().find(|it| it.uid != fourth.uid).unwrap().uid;
-        // Of the old set {1,2,3} with one down, writes need both others: the fourth is no help.
+        // With one node of the old set {1,2,3} down, writes need both of the others. The fourth
+        // node does not help.
         let three = without(&all, old);
         let each = without_each(&history, &three);
         for (uid, safety) in &each {
             match *uid == fourth.uid {
-                true => assert!(safety.partitions < open, "where the new set has two of three"),
+                true => assert!(safety.partitions < open, "only partitions whose new set has two of three nodes up should be affected"),
                 false => assert!(safety.partitions >= open, "{uid}: {safety:?} of {open}"),
             }
         }
@@ -337,7 +344,7 @@ mod tests {
     fn what_goes_with_the_dead_is_what_those_sets_have_that_are_read() {
         let (history, fourth) = joining();
         let id = default_of(&history).id();
-        // All it got is here and its old place is closed: of N=3 W=2 two are as good as all.
+        // Complete the transition. With N=3 and W=2, any two replicas together hold every write.
         let mut moved = history.clone();
         for _ in 0..3 {
             for member in moved.members() {
@@ -357,13 +364,13 @@ mod tests {
         let has = |uid: Uid, p: u32| moved.head().replicas(3, p).any(|it| it.uid == uid);
         let shared = rows.filter(|p| has(fourth.uid, *p) && has(other, *p)).count() as u32;
         assert_eq!((both.gone, both.thin), (0, shared));
-        // Before it had anything it takes nothing with it.
+        // Losing the new node before it has received data loses nothing.
         assert_eq!(loss_of(&history, &[fourth.uid]), Loss::default());
     }
 
     #[test]
     fn what_all_that_are_left_lack_goes_with_the_dead() {
-        // Two copies, W=2: what one alone has is what a request had one acknowledge.
+        // With N=2 and W=2, a write is on a single replica only if the request asked for W=1.
         let history = with_quorum(2, 1, 2, 3);
         let (id, all) = (default_of(&history).id(), all_of(&history));
         let [dead, one, other] = [0, 1, 2].map(|at: usize| history.head().members()[at].uid);
@@ -380,10 +387,10 @@ mod tests {
             };
             (0..256).filter(|p| row(p).contains(&dead) && row(p).contains(&with)).count() as u32
         };
-        assert_eq!(ahead(&[], Evidence::Kept), 0, "the others are known to lack nothing");
+        assert_eq!(ahead(&[], Evidence::Kept), 0, "the other nodes are not known to lack data");
         assert_eq!(ahead(&[one], Evidence::Compared), shared(one));
         assert_eq!(ahead(&[one, other], Evidence::Silence), shared(one) + shared(other));
-        // Where copies are three, one that lacks nothing is enough.
+        // With three copies, one complete surviving replica is enough.
         let three = with_quorum(3, 2, 2, 3);
         let gaps = [((one, dead), gap(Evidence::Kept))].into();
         assert_eq!(loss(&three, id, &all, &[dead].into(), &gaps), Loss::default());
@@ -399,7 +406,7 @@ mod tests {
             |present: &Present| loss(&history, id, present, &[dead].into(), &BTreeMap::new());
         assert_eq!(lost(&present), Loss::default());
         present.voting.remove(&lossy);
-        assert_eq!(lost(&present).gone, 256, "it is empty, or may be");
+        assert_eq!(lost(&present).gone, 256, "the remaining replica may be empty");
     }
 
     #[test]
@@ -410,7 +417,7 @@ mod tests {
         assert_eq!((before.puts_fail, before.gets_survive, before.puts_survive), (0, 1, 0));
         let now = meaning(&history, &strict, &without(&all, *all.up.first().unwrap()));
         assert_eq!((now.gets_fail, now.gets_survive), (0, 0));
-        assert!((100..=160).contains(&now.puts_fail), "half of all: {}", now.puts_fail);
+        assert!((100..=160).contains(&now.puts_fail), "about half of the partitions should fail: {}", now.puts_fail);
         let what_if = Keyspace { r: 1, w: 1, ..strict };
         assert_eq!(meaning(&history, &what_if, &all).puts_survive, 2);
     }

@@ -1,15 +1,15 @@
-//! The state of the cluster in words: verdict, impact, next step. The same text in kvctl, kvtop
-//! and JSON.
+//! The health summary of the cluster: severity, headline, impact and next step. kvctl, kvtop and
+//! the JSON output show the same text.
 
 use crate::health::availability::Service;
 use crate::placement::layout::{Conflicts, Keyspace, Mode};
 
-/// How bad it is.
+/// The severity of the cluster's condition.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Level {
-    /// Nothing to do.
+    /// No action is needed.
     Ok,
-    /// All is served, with less margin.
+    /// All requests are served, but with reduced redundancy.
     Degraded,
     /// Some requests fail.
     Critical,
@@ -18,60 +18,62 @@ pub enum Level {
 /// A member that is not up.
 #[derive(Clone, Debug)]
 pub struct Missing {
-    /// Its name.
+    /// The member's name.
     pub name: String,
-    /// How long for, milliseconds.
+    /// The time for which the member has been unavailable, in milliseconds.
     pub for_ms: u64,
-    /// Whether it was ever heard of.
+    /// Whether the member has ever been seen.
     pub known: bool,
 }
 
-/// The members, and by name those with something the matter.
+/// The number of members, and the names of those that have a problem.
 #[derive(Clone, Debug, Default)]
 pub struct Members {
-    /// How many there are.
+    /// The total number of members.
     pub count: usize,
-    /// Those that are not up.
+    /// The members that are not up.
     pub missing: Vec<Missing>,
-    /// Of the others, those that lost data and are not level yet.
+    /// The live members that lost data and are not in sync yet.
     pub lost_data: Vec<String>,
-    /// Those that take no puts, as their disks are full.
+    /// The members that reject puts because their disks are full.
     pub full: Vec<String>,
-    /// Those that take no client requests.
+    /// The members that are drained and reject client requests.
     pub drained: Vec<String>,
 }
 
-/// What a keyspace can do right now, in partitions.
+/// The current availability of a keyspace, as partition counts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Margins {
-    /// Of the keyspace.
+    /// The total number of partitions in the keyspace.
     pub partitions: u32,
-    /// Of which gets fail.
+    /// The number of partitions in which gets fail.
     pub gets_fail: u32,
-    /// Of which puts fail.
+    /// The number of partitions in which puts fail.
     pub puts_fail: u32,
-    /// Whose replicas alone are too few for R or W, and that are served with fallbacks.
+    /// The number of partitions that have fewer replicas than R or W and are served with the help
+    /// of fallbacks.
     pub by_fallbacks: u32,
-    /// That one more failure would push below R or W.
+    /// The number of partitions that one more failure would push below R or W.
     pub no_margin: u32,
-    /// The partition with the fewest replicas beyond what R and W need, and how many these are.
+    /// The partition with the fewest replicas beyond R and W, and the number of those spare
+    /// replicas.
     pub least: (u32, i32),
 }
 
-/// The verdict.
+/// The health summary that is shown to operators.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Verdict {
-    /// How bad it is.
+    /// The severity of the cluster's condition.
     pub level: Level,
-    /// What is the matter.
+    /// A one-line description of the problem.
     pub headline: String,
-    /// What it means for reads and writes.
+    /// The effect of the problem on reads and writes.
     pub impact: String,
-    /// The command that leads on; empty when there is nothing to do.
+    /// The command to run next; empty if no action is needed.
     pub next: String,
 }
 
-/// What `keyspace` can do, if its partitions do this.
+/// Aggregates the availability of a keyspace's partitions.
 pub fn margins(keyspace: &Keyspace, services: impl IntoIterator<Item = Service>) -> Margins {
     let mut margins = Margins { least: (0, i32::MAX), ..Margins::default() };
     for (at, service) in (0..).zip(services) {
@@ -90,7 +92,7 @@ pub fn margins(keyspace: &Keyspace, services: impl IntoIterator<Item = Service>)
     margins
 }
 
-/// Sums up members and keyspaces.
+/// Builds the health summary from the state of the members and keyspaces.
 pub fn verdict(members: &Members, keyspaces: &[(&Keyspace, Margins)]) -> Verdict {
     let Members { missing, lost_data, full, drained, .. } = members;
     let is_critical = keyspaces.iter().any(|(_, m)| m.gets_fail + m.puts_fail > 0);
@@ -107,15 +109,15 @@ fn headline(members: &Members) -> String {
     let Members { missing, lost_data, full, drained, .. } = members;
     let one = |m: &Missing| match m.known {
         true => format!("{} down {}", m.name, duration(m.for_ms)),
-        false => format!("{} not heard of for {}", m.name, duration(m.for_ms)),
+        false => format!("{} not seen for {}", m.name, duration(m.for_ms)),
     };
     let missing: Vec<String> = missing.iter().map(one).collect();
-    let lost = "lost data and has no vote until it is level";
+    let lost = "lost data and is excluded from read quorums until it is in sync";
     let parts = [
         some_of(&missing, "", ""),
         (!lost_data.is_empty()).then(|| format!("{} {lost}", lost_data.join(", "))),
-        some_of(full, " takes no puts, its disk is full", " take no puts, their disks are full"),
-        some_of(drained, " is drained and takes no requests", " are drained and take no requests"),
+        some_of(full, " rejects puts because its disk is full", " reject puts because their disks are full"),
+        some_of(drained, " is drained and rejects client requests", " are drained and reject client requests"),
     ];
     match parts.into_iter().flatten().collect::<Vec<String>>() {
         none if none.is_empty() && members.count == 1 => "the only node is up".into(),
@@ -124,7 +126,8 @@ fn headline(members: &Members) -> String {
     }
 }
 
-/// The first two, and how many more there are, with what is said of one or of several.
+/// Formats the first two names and the count of the rest, followed by the singular or plural
+/// suffix.
 fn some_of(names: &[String], of_one: &str, of_several: &str) -> Option<String> {
     match names {
         [] => None,
@@ -155,7 +158,7 @@ fn impact(keyspaces: &[(&Keyspace, Margins)]) -> String {
         }
         if m.by_fallbacks > 0 {
             let served = format!("{quorum} needs fallbacks in {}/{all} partitions", m.by_fallbacks);
-            parts.push(served + ", where gets may miss the last write and scans lack keys");
+            parts.push(served + ", where gets may miss the latest write and scans may miss keys");
         }
         if m.no_margin > 0 {
             parts.push(format!("{quorum} has {}/{all} partitions with margin 0", m.no_margin));
@@ -185,7 +188,7 @@ fn next(members: &Members) -> String {
     }
 }
 
-/// `850ms`, `12s`, `3m12s`, `2h05m`, `4d03h`.
+/// Formats a duration compactly, such as `850ms`, `12s`, `3m12s`, `2h05m` or `4d03h`.
 pub fn duration(ms: u64) -> String {
     proto_base::duration::format(std::time::Duration::from_millis(ms))
 }
@@ -215,7 +218,8 @@ mod tests {
         }
     }
 
-    /// Partitions with so many replicas that take puts, and that answer gets.
+    /// Returns the margins for partitions in which `live` replicas accept puts and `readable`
+    /// replicas serve gets.
     fn of(keyspace: &Keyspace, live: &[u8], readable: &[u8]) -> Margins {
         let answers = |there: u8, needed: u8| {
             let spare = i32::from(there) - i32::from(needed);
@@ -281,9 +285,9 @@ mod tests {
         assert_eq!((margins.by_fallbacks, margins.no_margin, margins.least), (1, 1, (1, -1)));
         let verdict = verdict(&missing(&[("n2", 500), ("n3", 500)]), &[(&sloppy, margins)]);
         assert_eq!(verdict.level, Level::Degraded);
-        let impact = "reads ok, writes ok; default (N3 R2 W2) needs fallbacks in 1/3 partitions, \
-                      where gets may miss the last write and scans lack keys; default (N3 R2 W2) \
-                      has 1/3 partitions with margin 0";
+        let impact = "reads ok, writes ok; default (N3 R2 W2) needs fallbacks in 1/3 partitions, where \
+             gets may miss the latest write and scans may miss keys; default (N3 R2 W2) has 1/3 \
+             partitions with margin 0";
         assert_eq!(verdict.impact, impact);
     }
 
@@ -297,7 +301,7 @@ mod tests {
         let members = Members { count: 3, lost_data, ..Members::default() };
         let verdict = verdict(&members, &[(&default, of(&default, &[3], &[2]))]);
         assert_eq!(verdict.level, Level::Degraded);
-        assert_eq!(verdict.headline, "n2 lost data and has no vote until it is level");
+        assert_eq!(verdict.headline, "n2 lost data and is excluded from read quorums until it is in sync");
     }
 
     #[test]
@@ -307,13 +311,13 @@ mod tests {
         let members = Members { count: 3, full, ..Members::default() };
         let one_full = verdict(&members, &[(&default, of(&default, &[2; 4], &[3; 4]))]);
         assert_eq!(one_full.level, Level::Degraded);
-        assert_eq!(one_full.headline, "n2 takes no puts, its disk is full");
+        assert_eq!(one_full.headline, "n2 rejects puts because its disk is full");
         assert_eq!(one_full.next, "kvctl nodes show n2");
         let drained = ["n1", "n2", "n3"].map(str::to_owned).into();
         let members = Members { count: 3, drained, ..Members::default() };
         let all_drained = verdict(&members, &[(&default, of(&default, &[1; 4], &[1; 4]))]);
         assert_eq!(all_drained.level, Level::Critical);
-        assert_eq!(all_drained.headline, "n1, n2 and 1 more are drained and take no requests");
+        assert_eq!(all_drained.headline, "n1, n2 and 1 more are drained and reject client requests");
         assert!(all_drained.impact.starts_with("reads FAIL, writes FAIL; "), "{all_drained:?}");
         let next = "kvctl nodes undrain n1";
         assert_eq!(all_drained.next, next);

@@ -30,24 +30,25 @@ impl Level {
     /// The highest level that this build supports.
     pub const NEWEST: Self = Self(proto_base::PROTOCOL_LEVEL);
 
-    /// The level in a message field, which is 0 if the sender predates the field.
+    /// Decodes the level in a message field. The field is 0 if the sender predates it.
     pub fn from_wire(level: u32) -> Self {
         if level == 0 { Self::UNANNOUNCED } else { Self(level) }
     }
 
-    /// The level of a heartbeat's sender. The two releases that announce no level differ in whether
-    /// they send their wall clock.
+    /// Returns the level of a heartbeat's sender. The two releases that announce no level differ in
+    /// whether they send their wall clock.
     pub fn from_heartbeat(level: u32, has_clock: bool) -> Self {
         if level == 0 && !has_clock { Self::FIRST } else { Self::from_wire(level) }
     }
 
-    /// The level whose features may be used when `self` is active and `lowest` is the lowest level
-    /// among the members.
+    /// Returns the level whose features may be used when `self` is active and `lowest` is the
+    /// lowest level among the members.
     pub fn usable(self, lowest: Self) -> Self {
         if self > Self::UNANNOUNCED { self } else { self.min(lowest) }
     }
 
-    /// Whether a node at level `supported` may take part in a cluster in which `self` is active.
+    /// Returns whether a node at level `supported` may take part in a cluster in which `self` is
+    /// active.
     pub fn admits(self, supported: Self) -> bool {
         self <= supported.max(Self::UNANNOUNCED)
     }
@@ -78,7 +79,7 @@ pub enum Feature {
 }
 
 impl Feature {
-    /// The lowest level that supports the feature.
+    /// Returns the lowest level that supports the feature.
     pub const fn level(self) -> Level {
         match self {
             Self::KeyspaceOptions | Self::Expiry | Self::Counters => Level(2),
@@ -87,7 +88,7 @@ impl Feature {
         }
     }
 
-    /// The feature's name in error messages.
+    /// Returns the feature's name for use in error messages.
     pub const fn description(self) -> &'static str {
         match self {
             Self::KeyspaceOptions => {
@@ -102,23 +103,23 @@ impl Feature {
     }
 }
 
-/// What a member reported about its build.
+/// The protocol level and build information that a member announced.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Announcement {
     /// The member's start count at the time. The level can fall as well as rise between starts, so
     /// this orders announcements.
     pub start: u64,
-    /// The highest level it supports.
+    /// The highest protocol level that the member supports.
     pub level: Level,
-    /// Its version; empty if unknown.
+    /// The member's software version; empty if unknown.
     pub version: String,
-    /// The commit it was built from; empty if unknown.
+    /// The commit that the member was built from; empty if unknown.
     pub commit: String,
 }
 
 impl Announcement {
-    /// A total order, so that all nodes keep the same announcement. Within one start the lower level
-    /// wins, because that can only delay activation.
+    /// Returns a key that totally orders announcements, so that all nodes keep the same one. For
+    /// equal start counts the lower level wins, because that can only delay activation.
     fn precedence(&self) -> impl Ord {
         (self.start, Reverse(self.level), &self.version, &self.commit)
     }
@@ -139,8 +140,8 @@ impl Announcements {
         is_news
     }
 
-    /// The announcement of a member, unless it has since been seen to start again: it may be running
-    /// another build now.
+    /// Returns a member's announcement, unless the member has restarted since and may be running
+    /// another build.
     pub fn current(&self, member: Uid, last_start: u64) -> Option<&Announcement> {
         self.0.get(&member).filter(|announcement| announcement.start >= last_start)
     }
@@ -150,13 +151,13 @@ impl Announcements {
         self.0.extract_if(.., |uid, _| !is_member(*uid)).map(|(uid, _)| uid).collect()
     }
 
-    /// All announcements, by member.
+    /// Iterates over all announcements, ordered by member.
     pub fn iter(&self) -> impl Iterator<Item = (Uid, &Announcement)> {
         self.0.iter().map(|(uid, announcement)| (*uid, announcement))
     }
 
-    /// A hash by which two nodes detect that they should exchange announcements; never 0. It omits
-    /// start counts, so that an ordinary restart causes no exchange.
+    /// Returns a nonzero hash that two nodes compare to decide whether to exchange announcements.
+    /// It omits start counts, so that an ordinary restart causes no exchange.
     pub fn digest(&self) -> u64 {
         let mut hash = Sha256::new();
         for (uid, announcement) in &self.0 {
@@ -168,11 +169,11 @@ impl Announcements {
             }
         }
         let hash: [u8; 32] = hash.finalize().into();
-        u64::from_be_bytes(*hash.first_chunk().expect("32 bytes begin with 8")).max(1)
+        u64::from_be_bytes(*hash.first_chunk().expect("a SHA-256 digest should have at least 8 bytes")).max(1)
     }
 }
 
-/// What a node knows when it decides whether to activate a level.
+/// The inputs to a node's decision to activate a protocol level.
 #[derive(Clone, Copy, Debug)]
 pub struct Readiness {
     /// The lowest level among all members, including those that are down, joining or leaving.
@@ -186,8 +187,8 @@ pub struct Readiness {
 }
 
 impl Readiness {
-    /// The level to activate, if any. A node that is isolated or behind waits, because it may have
-    /// missed a rollback or the join of an older node.
+    /// Returns the level to activate, if any. A node that is isolated or behind waits, because it
+    /// may have missed a rollback or the join of an older node.
     pub fn level_to_activate(self, active: Level) -> Option<Level> {
         let is_informed = self.peers_agree && 2 * self.up > self.members;
         (is_informed && self.lowest > active).then_some(self.lowest)
@@ -228,7 +229,7 @@ mod tests {
     fn a_rollback_replaces_the_earlier_announcement() {
         let mut known = Announcements::default();
         assert!(known.merge(Uid(1), announcement(5, 3)));
-        assert_eq!(known.current(Uid(1), 6), None, "it has restarted since");
+        assert_eq!(known.current(Uid(1), 6), None, "the member has restarted since its announcement");
         assert!(known.merge(Uid(1), announcement(6, 2)));
         assert!(!known.merge(Uid(1), announcement(5, 3)));
         assert_eq!(known.current(Uid(1), 6), Some(&announcement(6, 2)));

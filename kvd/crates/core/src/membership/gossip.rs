@@ -1,34 +1,37 @@
-//! The bytes of gossip: names of members, and packets of the protocol (SWIM, DSN'02) by which they
-//! find out who is up. The protocol itself is `foca`'s.
+//! The wire format of gossip: member identities and SWIM (DSN '02) failure detection packets. The
+//! `foca` crate implements the protocol itself.
 //!
-//! A packet is a header (who, to whom, what) and, after their number in two bytes, what its sender
-//! has newly heard of members. All numbers are big-endian; a member takes 31 bytes.
+//! A packet consists of a header (source, destination and message), a two-byte count, and that many
+//! membership updates. All numbers are big-endian, and each update takes 31 bytes.
 
 use crate::id::Uid;
 use bytes::{Buf, BufMut};
 use foca::{Codec, Header, Identity, Message, State};
 use std::fmt;
 
-/// A packet never has more bytes.
+/// The maximum size of a gossip packet, in bytes.
 pub const PACKET_BYTES_MAX: usize = 1400;
 
 const NAME_BYTES: usize = 16 + 8 + 4;
 const MEMBER_BYTES: usize = NAME_BYTES + 2 + 1;
 
-/// What gossip calls a member. Down is for ever, so one that comes back needs another name: its
-/// start makes one, and if it was only cut off, the number of its return.
+/// The identity of a member in gossip. In SWIM, an identity that is declared down stays down, so a
+/// returning member needs a new one. A restart increments `start`; a member that was only
+/// unreachable increments `rejoins`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Name {
-    /// The member.
+    /// The member's node ID.
     pub uid: Uid,
-    /// How often it had been started; 0: known only from the layout.
+    /// The member's start count; 0 if the member is known only from the layout.
     pub start: u64,
-    /// How often it was declared down since, and was not.
+    /// The number of times the member has rejoined since that start after being wrongly declared
+    /// down.
     pub returned: u32,
 }
 
 impl Name {
-    /// What a member is called until it is met. Any other name of it takes the place of this one.
+    /// Returns the identity used for a member before first contact. Any other identity of the
+    /// member supersedes it.
     pub fn unmet(uid: Uid) -> Self {
         Self { uid, start: 0, returned: 0 }
     }
@@ -50,17 +53,17 @@ impl Identity for Name {
     }
 }
 
-/// Writes and reads packets.
+/// Encodes and decodes gossip packets.
 #[derive(Clone, Copy, Debug)]
 pub struct Packets;
 
-/// A packet that is not one, or has no room for more.
+/// The error returned when a packet is malformed or its buffer is too small.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Malformed;
 
 impl fmt::Display for Malformed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("the packet of gossip is malformed, or too small for what it should hold")
+        f.write_str("gossip packet is malformed or its buffer is too small")
     }
 }
 
@@ -180,8 +183,9 @@ fn get_message(buf: &mut impl Buf) -> Result<Message<Name>, Malformed> {
     })
 }
 
-/// A packet that `from` sent, without what it says of nodes that are no members. An error if it is
-/// malformed, not from `from`, or about somebody who is no member.
+/// Validates a packet received from `from` and returns it without the updates about non-members.
+/// Fails if the packet is malformed, names a different sender, or is an indirect probe that
+/// involves a non-member.
 pub fn admit(
     packet: &[u8],
     from: Uid,
@@ -276,7 +280,7 @@ mod tests {
         let told = packet(Message::Gossip, &members);
         let kept = [members[0].clone(), members[2].clone()];
         assert_eq!(admit(&told, Uid(1), is_member), Ok(packet(Message::Gossip, &kept)));
-        assert_eq!(admit(&told, Uid(2), is_member), Err(Malformed), "another sent it");
+        assert_eq!(admit(&told, Uid(2), is_member), Err(Malformed), "a packet with a different sender should be rejected");
         let about = Message::PingReq { target: name(66), probe_number: 1 };
         assert_eq!(admit(&packet(about, &[]), Uid(1), is_member), Err(Malformed));
     }

@@ -1,60 +1,67 @@
-//! What one node thinks of another: up, suspect or down.
+//! The liveness state that one node assigns to another: up, suspect or down.
 //!
-//! Two kinds of evidence meet here. *Gossip* is what the members tell each other: a member is alive,
-//! suspect until it says otherwise, or down. The *link* is what this node sees itself: whether the
-//! member answers its calls now. What it sees itself outranks what it is told: a member that answers
-//! is up whatever is said of it. One that does not answer becomes a suspect at once, which gives it
-//! [`DECLARED_AFTER_MS`] to have the others contradict. So a node that only this one cannot reach
-//! stays up, one that nobody can reach goes down, and neither takes a timeout of somebody's turn.
+//! The state combines two kinds of evidence. *Gossip* is what members report to each other: a
+//! member is alive, suspect until it refutes the suspicion, or down. The *link* is this node's own
+//! observation of whether the member currently responds to its calls.
+//!
+//! Direct observation outranks gossip, so a member that responds is up regardless of what others
+//! report. A member that stops responding is suspected immediately and has [`SUSPICION_TIMEOUT_MS`]
+//! to refute the suspicion through other nodes. A node that only this node cannot reach therefore
+//! stays up, and a node that no member can reach goes down. Neither outcome has to wait for a
+//! scheduled SWIM probe to time out.
 
-/// A suspect that does not answer and has not contradicted for so long is declared down.
+/// The time after which an unresponsive suspect that has not refuted the suspicion is declared
+/// down.
 pub const DECLARED_AFTER_MS: u64 = 2_500;
 
-/// A member that has not been linked to since the watch began is a suspect after so long.
+/// The time allowed for the first connection to a member after monitoring begins. After that, the
+/// member is suspected.
 pub const FIRST_LINK_WITHIN_MS: u64 = 1_000;
 
-/// With nobody else linked for so long, nobody is left to vouch for a member.
+/// The time without a connection to any other member after which this node stops relying on others
+/// to vouch for a member.
 pub const UNWITNESSED_AFTER_MS: u64 = 1_000;
 
-/// A member that was down or unknown, and that only others can reach, is up once they have said so
-/// for so long. A node that is back is usually linked to before, and then takes requests as well.
+/// The time for which gossip must report a down or unknown member as alive before it counts as up
+/// without a direct connection. A returning node is usually connected sooner, and can then serve
+/// requests as well.
 pub const HEARSAY_AFTER_MS: u64 = 500;
 
-/// A member that answers, and that gossip takes for down or does not know, is greeted so often: it
-/// learns what is thought of it, and takes a new name.
+/// The interval between announcements to a responsive member that gossip considers down or unknown.
+/// From the announcement, the member learns how it is regarded and renews its identity.
 pub const GREETED_EVERY_MS: u64 = 500;
 
-/// A node that looked away for so long was itself paused or starved. Silence of others in that time
-/// is no evidence.
+/// A gap between observations of at least this length means that this node was paused or starved of
+/// CPU. Silence from other nodes during the gap is not evidence of failure.
 pub const AWAY_AFTER_MS: u64 = 1_000;
 
-/// What gossip says of a member.
+/// The state of a member according to gossip.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Gossip {
-    /// It contradicted the last suspicion, or there was none.
+    /// The member refuted the last suspicion or was never suspected.
     Alive,
-    /// Somebody cannot reach it, and it has not contradicted yet.
+    /// Some node cannot reach the member, and the member has not refuted the suspicion yet.
     Suspect,
-    /// It did not contradict in time.
+    /// The member did not refute a suspicion in time.
     Down,
 }
 
-/// What a node thinks of another.
+/// The liveness state that this node assigns to a member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum State {
-    /// Neither it nor anything of it was heard yet.
+    /// Nothing has been received from or about the member yet.
     #[default]
     Unknown,
-    /// It answers this node or another.
+    /// The member responds to this node or to another node.
     Up,
-    /// Up, and it may be down within seconds.
+    /// The member counts as up but may be declared down within seconds.
     Suspect,
-    /// It answers nobody, as far as this node knows.
+    /// As far as this node knows, the member does not respond to any node.
     Down,
 }
 
 impl State {
-    /// Without its doubts: a suspect is not proven down, and counts as up until it is.
+    /// Maps `Suspect` to `Up`, because a suspect counts as up until it is declared down.
     pub fn settled(self) -> Self {
         match self {
             Self::Suspect => Self::Up,
@@ -63,50 +70,50 @@ impl State {
     }
 }
 
-/// What is to be done about a member.
+/// An action that the caller must take for a member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Step {
-    /// Gossip that it is a suspect.
+    /// Gossip that the member is suspect.
     Accuse,
-    /// Gossip that it is down.
+    /// Gossip that the member is down.
     Declare,
-    /// Tell it that this node is there, and hear what it is called.
+    /// Announce this node to the member and learn the member's current identity.
     Greet,
 }
 
-/// What is known of a member at one moment.
+/// The evidence about a member's liveness at one point in time.
 #[derive(Clone, Copy, Debug)]
 pub struct Look {
-    /// What gossip says.
+    /// The member's state according to gossip.
     pub gossip: Gossip,
-    /// It was heard itself, or of, and not only read from the layout.
+    /// Whether the member has been seen directly or through gossip, rather than only in the layout.
     pub met: bool,
-    /// It answers this node's calls.
+    /// Whether the member responds to this node's calls.
     pub linked: bool,
-    /// Another member does, who could say that it reaches this one.
+    /// Whether this node is connected to another member that could vouch for this one.
     pub witnessed: bool,
-    /// The moment, milliseconds on a clock that never goes back.
+    /// The time of the observation, in milliseconds on a monotonic clock.
     pub now_ms: u64,
 }
 
-/// One node watching another.
+/// Tracks the liveness of one member.
 #[derive(Clone, Debug)]
 pub struct Watch {
     state: State,
     linked: bool,
-    /// When it was last looked, milliseconds, as all moments here.
+    /// The time of the last observation. All times in this struct are monotonic milliseconds.
     looked_ms: u64,
-    /// Not linked to by then, it is accused.
+    /// The time from which the member is suspected if it is not connected.
     accused_from_ms: u64,
     accusation: Accusation,
-    /// Since when gossip has said that it is alive.
+    /// The time since which gossip has reported the member as alive.
     alive_ms: Option<u64>,
-    /// Since when no other member is linked.
+    /// The time since which no other member has been connected.
     unwitnessed_ms: Option<u64>,
     greeted_ms: Option<u64>,
 }
 
-/// What became of this node's own suspicion, since the link broke.
+/// The progress of this node's own suspicion since the link broke.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Accusation {
     None,
@@ -115,7 +122,7 @@ enum Accusation {
 }
 
 impl Watch {
-    /// A watch that begins.
+    /// Starts monitoring a member at `now_ms`.
     pub fn new(now_ms: u64) -> Self {
         Self {
             state: State::default(),
@@ -129,12 +136,12 @@ impl Watch {
         }
     }
 
-    /// What this node thinks of the member.
+    /// Returns the member's current liveness state.
     pub fn state(&self) -> State {
         self.state
     }
 
-    /// Takes in how things are, and returns what is to be done.
+    /// Updates the state from an observation and returns the action to take, if any.
     pub fn look(&mut self, look: Look) -> Option<Step> {
         let Look { gossip, linked, now_ms, .. } = look;
         self.forget_absence(now_ms);
@@ -162,7 +169,7 @@ impl Watch {
         step
     }
 
-    /// Moves what is reckoned from behind a time in which this node did not look.
+    /// Extends the deadlines by any period in which this node was paused and made no observations.
     fn forget_absence(&mut self, now_ms: u64) {
         let away_ms = now_ms.saturating_sub(self.looked_ms);
         self.looked_ms = now_ms;
@@ -197,12 +204,13 @@ impl Watch {
             (Accusation::Raised { at_ms }, Gossip::Suspect) => {
                 (look.now_ms.saturating_sub(at_ms) >= DECLARED_AFTER_MS).then_some(Step::Declare)
             }
-            // The others reach it. Whether they still do is theirs to say from here on.
+            // Other nodes can reach the member. From now on, it is up to them to suspect it.
             (Accusation::Raised { .. }, Gossip::Alive) => {
                 self.accusation = Accusation::Contradicted;
                 None
             }
-            // Those who said so are gone themselves: what this node sees is all there is.
+            // The nodes that vouched for the member are unreachable too, so only this node's
+            // observation remains.
             (Accusation::Contradicted, _) if self.unwitnessed_ms.is_some_and(gone) => {
                 self.accuse(look)
             }
@@ -229,7 +237,8 @@ impl Watch {
 mod tests {
     use super::*;
 
-    /// A watch, and the gossip it hears: what it gossips itself is heard as well.
+    /// A monitor and the gossip state it observes. The monitor's own actions feed back into that
+    /// state.
     struct Scene {
         watch: Watch,
         gossip: Gossip,
@@ -237,7 +246,7 @@ mod tests {
         linked: bool,
         witnessed: bool,
         now_ms: u64,
-        /// What the times below are reckoned from.
+        /// The time origin for `steps` and `changes`.
         from_ms: u64,
         steps: Vec<(u64, Step)>,
         changes: Vec<(u64, State)>,
@@ -258,7 +267,7 @@ mod tests {
             }
         }
 
-        /// One that has been linked to for a second.
+        /// Returns a scenario in which the member has been connected for one second.
         fn linked() -> Self {
             let mut scene = Self::new();
             (scene.linked, scene.met) = (true, true);
@@ -269,7 +278,7 @@ mod tests {
             scene
         }
 
-        /// Lets time pass, looking every 50 ms.
+        /// Advances the time, making an observation every 50 ms.
         fn pass(&mut self, ms: u64) {
             let until = self.now_ms + ms;
             while self.now_ms < until {
@@ -308,12 +317,12 @@ mod tests {
         let mut scene = Scene::linked();
         scene.linked = false;
         scene.pass(400);
-        scene.gossip = Gossip::Alive; // it heard, and contradicted
+        scene.gossip = Gossip::Alive; // the member refuted the suspicion
         scene.pass(30_000);
         assert_eq!(scene.steps, [(50, Step::Accuse)]);
         let settled: Vec<State> = scene.changes.iter().map(|(_, s)| s.settled()).collect();
         assert!(settled.iter().all(|state| *state == State::Up), "{settled:?}");
-        // Whether it goes down later is said by those who had a link.
+        // Only nodes that had a link to the member can declare it down later.
         scene.gossip = Gossip::Suspect;
         scene.pass(10_000);
         assert_eq!(scene.steps.len(), 1);
@@ -333,7 +342,7 @@ mod tests {
         assert_eq!(scene.watch.state(), State::Up);
         scene.witnessed = false;
         scene.pass(UNWITNESSED_AFTER_MS - 100);
-        scene.witnessed = true; // not for long enough
+        scene.witnessed = true; // a witness returns before the timeout
         scene.pass(100);
         scene.witnessed = false;
         scene.pass(UNWITNESSED_AFTER_MS + DECLARED_AFTER_MS);
@@ -376,7 +385,7 @@ mod tests {
             assert_eq!(scene.watch.state(), State::Down);
             (scene.linked, scene.gossip) = (linked, Gossip::Alive);
             scene.pass(within_ms - 50);
-            assert_eq!(scene.watch.state(), State::Down, "not before");
+            assert_eq!(scene.watch.state(), State::Down, "the member should not be up yet");
             scene.pass(50);
             assert_eq!(scene.watch.state(), State::Up);
         }
@@ -396,7 +405,7 @@ mod tests {
         let mut scene = Scene::linked();
         scene.linked = false;
         scene.pass(500);
-        scene.now_ms += 60_000; // it was paused
+        scene.now_ms += 60_000; // the observing node was paused
         scene.pass(1_000);
         assert_eq!(scene.watch.state().settled(), State::Up);
         scene.pass(2_000);

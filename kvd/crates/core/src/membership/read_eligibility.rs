@@ -1,22 +1,25 @@
-//! When a node that lost data may vote again.
+//! Decides when a node that lost data counts toward read quorums again.
 //!
-//! A replica that was wiped, put back from an older copy, or whose log was damaged answers "absent"
-//! for writes it once acknowledged. Counted in a quorum, it would outvote them. So its copies have no
-//! vote in gets, until it is level with enough other replicas that none of those writes can be
-//! missing.
+//! A replica that was wiped, was restored from an older copy, or has a corrupt WAL reports writes
+//! that it once acknowledged as absent. If it counted toward a quorum, a read could miss those
+//! writes. It is therefore excluded from read quorums until it is in sync with enough other
+//! replicas that none of those writes can be missing.
 
 use crate::id::Uid;
 use crate::placement::history::History;
 use std::collections::BTreeSet;
 
-/// Whether `node`, which lost data, is level: since then it has compared all it shares with each of
-/// `matched`, and made it equal.
+/// Returns whether `node` has caught up after losing data. `matched` holds the nodes with which it
+/// has fully synchronized all shared partitions since the loss.
 ///
-/// All other replicas of each of its partitions are wanted, of every set that counts: while copies
-/// move, those of the newest layout alone need not have what was lost. They are not waited for to
-/// have moved, since they may wait for this node to be compared with. N - W + 1 of them have any
-/// write that this node acknowledged under the keyspace's W; but a request may have chosen a smaller
-/// one, and one of those may have lost data too. From all of them comes all that is left.
+/// The node must have synchronized with all other replicas of each of its partitions, in every
+/// active replica set. During rebalancing, the replicas of the newest layout alone may not have the
+/// lost data. This check does not wait for their transfers to finish, because those may in turn be
+/// waiting to synchronize with this node.
+///
+/// N - W + 1 replicas would hold every write that this node acknowledged under the keyspace's W.
+/// However, a request may have chosen a smaller W, and one of those replicas may have lost data
+/// too. Only synchronizing with all of them recovers everything that survives.
 pub fn is_level(history: &History, node: Uid, matched: &BTreeSet<Uid>) -> bool {
     history.head().keyspaces().keys().all(|keyspace| {
         (0..1 << history.bits()).all(|partition| {
@@ -76,13 +79,13 @@ mod tests {
             assert!(level(&layout, &[2, 3]));
         }
         assert!(!level(&layout(5, 5, 3), &[2, 3, 5]) && level(&layout(5, 5, 3), &[2, 3, 4, 5]));
-        assert!(level(&layout(3, 1, 1), &[]), "nobody else has a copy");
+        assert!(level(&layout(3, 1, 1), &[]), "no other node has a copy");
     }
 
     #[test]
     fn every_partition_it_holds_has_to_be_level() {
         let layout = layout(6, 3, 2);
-        assert!(!level(&layout, &[2, 3, 4, 5]), "some partition is shared with node 6");
+        assert!(!level(&layout, &[2, 3, 4, 5]), "some partition should be shared with node 6");
         assert!(level(&layout, &[2, 3, 4, 5, 6]));
     }
 
@@ -99,6 +102,6 @@ mod tests {
         let dead = add(&next, Change::Remove { uid: Uid(3), lost: true });
         assert!(level(&dead, &[2, 4]));
         let ours = next.shared(next.head().keyspace("default").unwrap().id(), Uid(1), Uid(3));
-        assert_eq!(ours.len(), 256, "what moves is shared until it has");
+        assert_eq!(ours.len(), 256, "a partition should stay shared until its transfer completes");
     }
 }

@@ -1,58 +1,62 @@
-//! What the members of a cluster remember of each other's starts.
+//! Detects a node that restarted from an old copy of its data directory.
 //!
-//! A node's own disk cannot tell that its whole directory was put back from an older copy: file and
-//! database agree. Its peers can. Each keeps the newest start it saw of every other member, and a
-//! node takes up its last incarnation again only once every other member has said that it saw no
-//! later one. Until then, and after any doubt, it names writes under an incarnation of this start
-//! alone, which costs an actor for each key written and can destroy nothing.
+//! A node cannot detect locally that its whole directory was restored from an older copy, because
+//! the identity file and the database still agree. Its peers can: each one persists the newest
+//! start it has seen of every other member. A node resumes its previous incarnation only after
+//! every other member has confirmed that it saw no later start. Until then, and whenever there is
+//! doubt, the node versions its writes under an incarnation that is unique to this start. That
+//! costs one new actor for each key written, but cannot destroy data.
 //!
-//! A copy made while the node ran is of the very start that is remembered, and what is started on it
-//! is a later one. So each peer also remembers how far the node told that its log had got, synced. A
-//! start that begins with less has forgotten what it acknowledged.
+//! A copy taken while the node was running belongs to the same start that the peers recorded, so a
+//! node started from it appears to be a valid later start. Each peer therefore also records the
+//! synced WAL position that the node last reported. A start that recovers a lower position has lost
+//! acknowledged writes.
 
 use crate::id::Incarnation;
 use std::cmp::Ordering;
 
-/// One start of a node, as it tells the others.
+/// One start of a node, as announced to its peers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Start {
-    /// How often the node had been started, this time included.
+    /// The number of times the node has started, including this start.
     pub count: u64,
-    /// The incarnation this start began: tells two starts with one count apart.
+    /// The incarnation created by this start. It distinguishes two starts with the same count.
     pub incarnation: Incarnation,
-    /// How far its log had got by what this start found of it; 0: not told.
+    /// The WAL position recovered at this start; 0 if not reported.
     pub recovered: u64,
-    /// It knows that it lost data.
+    /// Whether the node already knows that it lost data.
     pub knows_loss: bool,
 }
 
-/// The newest start of a node that a member remembers.
+/// The newest start of a node that a peer has recorded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Remembered {
-    /// How often the node had been started.
+    /// The node's start count.
     pub count: u64,
-    /// The incarnation that start began.
+    /// The incarnation created by that start.
     pub incarnation: Incarnation,
-    /// How far its log has got, as it told: all up to there was synced.
+    /// The latest WAL position that the node reported as synced.
     pub position: u64,
 }
 
-/// What a member that remembers makes of a start it is told.
+/// The result of comparing an announced start with the recorded one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Verdict {
-    /// It is later than all before: to be remembered before the node is answered.
+    /// The start is newer than the recorded one. It must be persisted before responding to the
+    /// node.
     Newer,
-    /// It is the one that is remembered.
+    /// The start is the recorded one.
     Known,
-    /// The node has been started later than this, or by another copy of its directory: it has
-    /// forgotten what it did since. With the count it must go beyond.
+    /// The node has already had a later start, or an equal one from another copy of its directory,
+    /// and has lost its state since then. Contains the start count that the node must exceed.
     Forgotten(u64),
-    /// It is later than all before, and begins with less than the node had synced. To be told so, and
-    /// not remembered before it knows: else nobody would tell it after a kill -9.
+    /// The start is newer, but recovered less than the node had synced. The node must be notified.
+    /// The start must not be recorded until the node knows about the loss, because otherwise no
+    /// peer would notify it again after a `kill -9`.
     ForgottenData,
 }
 
-/// Judges the start a node tells by the newest that is `remembered` of it.
+/// Compares the start that a node announces with the newest start recorded for that node.
 pub fn judge(remembered: Option<Remembered>, told: Start) -> Verdict {
     let Some(remembered) = remembered else { return Verdict::Newer };
     let is_the_same = remembered.incarnation == told.incarnation;
@@ -64,7 +68,8 @@ pub fn judge(remembered: Option<Remembered>, told: Start) -> Verdict {
     }
 }
 
-/// Whether a later start begins with less than was synced, and does not know it.
+/// Returns whether a later start recovered less than the synced `position` without being aware of
+/// the loss.
 fn forgets(position: u64, told: Start) -> bool {
     told.recovered != 0 && told.recovered < position && !told.knows_loss
 }
@@ -88,7 +93,7 @@ mod tests {
         assert_eq!(judge(seen(1, 7), start(1, 7)), Verdict::Known);
         assert_eq!(judge(seen(1, 7), start(2, 8)), Verdict::Newer);
         assert_eq!(judge(seen(5, 7), start(2, 8)), Verdict::Forgotten(5));
-        // An older copy, started as often as the directory it was taken from.
+        // An older copy of the directory that has been started as many times as the original.
         assert_eq!(judge(seen(5, 7), start(5, 8)), Verdict::Forgotten(5));
     }
 
@@ -98,9 +103,10 @@ mod tests {
         assert_eq!(judge(seen(1, 7), less), Verdict::ForgottenData);
         assert_eq!(judge(seen(1, 7), Start { knows_loss: true, ..less }), Verdict::Newer);
         assert_eq!(judge(seen(1, 7), Start { recovered: 71, ..less }), Verdict::Newer);
-        assert_eq!(judge(seen(1, 7), Start { recovered: 0, ..less }), Verdict::Newer, "not told");
+        assert_eq!(judge(seen(1, 7), Start { recovered: 0, ..less }), Verdict::Newer, "an unreported position should be ignored");
         assert_eq!(judge(None, less), Verdict::Newer);
-        // The position is of a start's whole life: while it lasts it is above what it began with.
+        // The recorded position advances while the node runs, so it normally exceeds the position
+        // recovered at that same start.
         assert_eq!(judge(seen(2, 8), less), Verdict::Known);
     }
 }

@@ -16,20 +16,20 @@ use bytes::Bytes;
 /// A client's retry is recognized, or answered as unknown, for this long after the first attempt.
 pub const RETRY_WINDOW_MS: u64 = 60 * 60 * 1000;
 
-/// One request.
+/// A client request to read or modify a register.
 #[derive(Clone, Debug)]
 pub struct Change {
-    /// Shared by all attempts of the request.
+    /// The request ID, shared by all attempts of the request.
     pub request: RequestId,
     /// Whether another attempt may exist.
     pub attempt: Attempt,
-    /// The precondition.
+    /// The precondition that must hold for the operation to be applied.
     pub condition: Condition,
-    /// The operation.
+    /// The operation to apply.
     pub what: What,
 }
 
-/// What is known about other attempts of a request.
+/// Indicates whether other attempts of a request may exist.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Attempt {
     /// No other attempt is known.
@@ -58,18 +58,18 @@ pub enum Condition {
 /// An operation on a register.
 #[derive(Clone, Debug)]
 pub enum What {
-    /// Read it.
+    /// Reads the register.
     Same,
-    /// Store this value or tombstone.
+    /// Stores this value or tombstone.
     This(Record),
-    /// Add to its number.
+    /// Increments the register's integer value.
     More {
-        /// The increment.
+        /// The amount to add, which may be negative.
         by: i64,
-        /// The TTL of the counter if this request creates it, encoded by [`end_after`].
+        /// The TTL of the counter if this request creates it, encoded by [`encode_ttl`].
         ends_ms: Option<u64>,
     },
-    /// Replace an expired value with this tombstone. The condition makes the operation idempotent,
+    /// Replaces an expired value with this tombstone. The condition makes the operation idempotent,
     /// so it needs no deduplication.
     Expire(Record),
 }
@@ -77,12 +77,13 @@ pub enum What {
 /// The result of a request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Done {
-    /// A read, or a delete of a key that has no value.
+    /// The request was a read, or a delete of a key that has no value.
     Read,
     /// The write created this version. For a retry that other writes have followed, the version is
     /// [`SUPERSEDED`], because the client has not seen the current value.
     Written(Dot),
-    /// Like `Written`, with the sum that the add produced.
+    /// The increment created this version and produced this sum. The version follows the same rules
+    /// as in `Written`.
     Added(Dot, i64),
     /// The precondition failed.
     Otherwise,
@@ -95,7 +96,7 @@ pub enum Done {
 }
 
 impl Done {
-    /// Whether the request was decided without changing the value.
+    /// Returns whether the request was decided without changing the value.
     pub fn is_refusal(&self) -> bool {
         matches!(self, Self::Read | Self::Otherwise | Self::NoNumber)
     }
@@ -124,12 +125,12 @@ pub struct Proposer {
 /// A write that an earlier round proposed.
 #[derive(Clone, Copy, Debug)]
 pub struct Sent {
-    /// The write that it was to follow. A register that still records that write cannot have
-    /// evicted this one.
+    /// The request ID of the write that preceded the proposed one. A register that still records
+    /// the preceding write cannot have evicted the proposed one.
     pub after: Option<RequestId>,
 }
 
-/// How a request changes a register.
+/// The effect of a request on a register.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Effect {
     /// The register is unchanged.
@@ -140,14 +141,14 @@ pub enum Effect {
     Value,
 }
 
-/// A request applied to a register.
+/// The result of applying a request to a register.
 #[derive(Clone, Debug)]
 pub struct Applied {
     /// The state to propose.
     pub register: Register,
-    /// The result, once that state is decided.
+    /// The result to return to the client once the proposed state is decided.
     pub done: Done,
-    /// How the state differs from the previous one.
+    /// The difference between the proposed state and the previous one.
     pub effect: Effect,
 }
 
@@ -155,29 +156,29 @@ pub struct Applied {
 /// the value as expired, and the expiry index still finds it.
 const TTL_OFFSET: u64 = 1 << 62;
 
-/// The TTL of a register's value, in milliseconds.
+/// Returns the TTL of a register's value, in milliseconds.
 pub(super) fn ttl_of(record: &Record) -> Option<u64> {
     record.ends_ms.and_then(|ends_ms| ends_ms.checked_sub(TTL_OFFSET))
 }
 
-/// The expiry field that encodes this TTL.
+/// Encodes a TTL for storage in a record's expiry field.
 pub fn end_after(ttl_ms: u64) -> u64 {
     TTL_OFFSET + ttl_ms
 }
 
 impl Change {
-    /// A read.
+    /// Creates a read request.
     pub fn read() -> Self {
         let (attempt, condition) = (Attempt::First, Condition::None);
         Self { request: RequestId(0), attempt, condition, what: What::Same }
     }
 
-    /// Whether the request is a read.
+    /// Returns whether the request is a read.
     pub fn is_read(&self) -> bool {
         matches!(self.what, What::Same)
     }
 
-    /// The stored size of the value in the request, in bytes.
+    /// Returns the stored size of the value in the request, in bytes.
     pub fn bytes(&self) -> usize {
         match &self.what {
             What::This(Record { value: Some(value), .. }) => value.stored().len(),
@@ -224,7 +225,8 @@ impl Change {
         if !is_expiry && let Some(done) = self.result_if_unrecorded(proposer, there, &history) {
             return unchanged(done);
         }
-        // An add does not wait for the expiry task. Otherwise it would count toward a window that is over.
+        // An increment does not wait for the expiry task, because it would otherwise be added to a
+        // counter whose TTL has already elapsed.
         let is_expired = there.lease().is_some_and(|lease| Some(lease.origin) == proposer.expired);
         let counter = there.value().filter(|_| !is_expired);
         let (verdict, record) = self.evaluate(there, counter, checksum);
@@ -249,7 +251,8 @@ impl Change {
         }
     }
 
-    /// The result of a request that is not in the history and must still not be evaluated.
+    /// Returns a result if a request that is missing from the history must nevertheless not be
+    /// evaluated, for example because it is fenced or may have been evicted.
     fn result_if_unrecorded(
         &self,
         proposer: &Proposer,
@@ -258,7 +261,8 @@ impl Change {
     ) -> Option<Done> {
         let table = there.clients();
         if clients::is_last(table, self.request) {
-            // The client table has no sums. The value is this add's sum only until the next write.
+            // The client table does not store sums. The current value is this increment's sum only
+            // until the next write.
             let verdict = match self.what {
                 What::More { .. } if there.last_request() == Some(self.request) => {
                     number(there).map(|sum| Verdict::Added { sum })
@@ -293,8 +297,8 @@ impl Change {
         may_be_forgotten.then_some(Done::Forgotten)
     }
 
-    /// The verdict on a new request, and the record that it writes. `counter` is the value that an add
-    /// starts from.
+    /// Evaluates a new request and returns its verdict and the record to write, if any. `counter`
+    /// is the value that an increment starts from.
     fn evaluate(
         &self,
         there: &Register,
@@ -329,7 +333,8 @@ impl Change {
         }
     }
 
-    /// The result that a verdict stands for while the register is in this state.
+    /// Converts a recorded verdict into the result for the client, given the register's current
+    /// state.
     fn result(&self, verdict: Verdict, register: &Register) -> Done {
         match verdict {
             Verdict::Written => Done::Written(register.name_of(self.request)),
@@ -341,7 +346,7 @@ impl Change {
         }
     }
 
-    /// A hash of the request's content. It includes the condition only for a failed condition: a
+    /// Returns a hash of the request's content. The condition is included only if it failed: a
     /// client that reads the key again and keeps the request ID is making a new attempt to write,
     /// unless the first attempt succeeded.
     fn fingerprint(&self, verdict: Verdict) -> u32 {
@@ -380,7 +385,8 @@ impl Condition {
     }
 }
 
-/// The number in a register, which is 0 if it has no value.
+/// Returns the register's value as an integer: 0 if there is no value, and `None` if the value is
+/// not an integer.
 pub fn number(there: &Register) -> Option<i64> {
     there.value().map_or(Some(0), object::number)
 }

@@ -12,34 +12,35 @@ use crate::small_map::SmallMap;
 use crate::version::hlc::Counter;
 use crate::version::vector::Actor;
 
-/// Clients that a register remembers. With one more it forgets the one that has not written for longest.
+/// The maximum number of clients in the table. Adding another evicts the client that wrote least
+/// recently.
 pub(super) const CLIENTS_MAX: usize = 64;
 
 const AGE_BITS: u32 = CLIENTS_MAX.ilog2();
 const HASH_BITS: u32 = u64::BITS - AGE_BITS;
 
-/// As they are stored: who wrote last comes first.
+/// The stored client table, ordered by most recent write first.
 pub(super) type Clients = SmallMap<Actor, Counter>;
 
-/// Whether the request's client has since sent a later one. The table cannot tell whether such a
-/// request was applied.
+/// Returns whether the request's client has since sent a later request. The table cannot tell
+/// whether such a request was applied.
 pub(super) fn fences(clients: &Clients, request: RequestId) -> bool {
     let (client, number) = parts_of(request);
     entries(clients).any(|(known, last)| known == client && number < last)
 }
 
-/// Whether this is the last applied request of its client. If so, every client that has written
-/// since is in the table too.
+/// Returns whether this is the last applied request of its client. If so, every client that has
+/// written since is in the table too.
 pub(super) fn is_last(clients: &Clients, request: RequestId) -> bool {
     entries(clients).any(|entry| entry == parts_of(request))
 }
 
-/// Whether the table may have evicted a client.
+/// Returns whether the table may have evicted a client.
 pub(super) fn is_full(clients: &Clients) -> bool {
     clients.len() >= CLIENTS_MAX
 }
 
-/// The same clients once this request was carried out.
+/// Returns the client table after `request` has been applied.
 pub(super) fn after(clients: &Clients, request: RequestId) -> Clients {
     let (client, number) = parts_of(request);
     let others = entries(clients).filter(|(other, _)| *other != client);
@@ -52,7 +53,8 @@ fn entries(clients: &Clients) -> impl Iterator<Item = (u64, Counter)> {
 }
 
 fn parts_of(request: RequestId) -> (u64, Counter) {
-    // Multiplicative hashing: clients may be told apart by their first digits as well as by their last.
+    // Use multiplicative hashing, because client IDs may differ in their high bits as well as in
+    // their low bits.
     let client = ((request.0 >> 64) as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> AGE_BITS;
     (client, Counter(request.0 as u64))
 }

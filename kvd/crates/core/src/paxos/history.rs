@@ -67,22 +67,23 @@ pub(super) struct History {
 }
 
 impl History {
-    /// All recorded attempts with this ID.
+    /// Returns all recorded attempts with this request ID.
     pub(super) fn find(&self, request: RequestId) -> impl Iterator<Item = &Entry> {
         self.entries().filter(move |entry| entry.request == request)
     }
 
-    /// Whether the client that sent this request has since sent a later one.
+    /// Returns whether the client that sent this request has since sent a later one.
     pub(super) fn fences(&self, request: RequestId) -> bool {
         self.entries().any(|entry| supersedes(entry.request, request))
     }
 
-    /// Whether a write that was applied may be neither recorded nor fenced.
+    /// Returns whether an applied write may be neither recorded nor fenced.
     pub(super) fn has_evicted_writes(&self) -> bool {
         self.has_evicted_writes
     }
 
-    /// Whether this write, and therefore every later one, is recorded or fenced.
+    /// Returns whether this write is recorded, in which case every later write is recorded or
+    /// fenced.
     pub(super) fn reaches_back_to(&self, request: RequestId) -> bool {
         self.writes.iter().any(|entry| entry.request == request)
     }
@@ -153,7 +154,7 @@ impl History {
         Self::parse(bytes).unwrap_or(Self { has_evicted_writes: true, ..Self::default() })
     }
 
-    /// The TTL origin of an encoded history, without decoding its lists.
+    /// Returns the TTL origin of an encoded history without decoding its lists.
     pub(super) fn decode_ttl_origin(mut bytes: &[u8]) -> Option<Dot> {
         Self::parse_header(&mut bytes)?.ttl_origin
     }
@@ -204,13 +205,14 @@ fn push_bounded(list: &mut Vec<Entry>, entry: Entry, count_max: usize) {
     }
 }
 
-/// Whether both IDs have the form client ID plus sequence number, and `later` follows `earlier`.
+/// Returns whether both IDs consist of the same client ID and a sequence number, and `later`
+/// follows `earlier`.
 fn supersedes(later: RequestId, earlier: RequestId) -> bool {
     later.0 >> 64 == earlier.0 >> 64 && later.0 > earlier.0 && !is_uuid_v7(earlier)
 }
 
-/// UUIDv7 IDs (RFC 9562) from the same millisecond may share their first half without coming from
-/// the same client, and their second half is random.
+/// Returns whether the ID is a UUIDv7 (RFC 9562). Such IDs from the same millisecond may share
+/// their first half without coming from the same client, and their second half is random.
 fn is_uuid_v7(request: RequestId) -> bool {
     (request.0 >> 76) & 0xf == 7 && (request.0 >> 62) & 0b11 == 0b10
 }

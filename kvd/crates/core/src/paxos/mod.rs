@@ -1,23 +1,25 @@
-//! One value a key that its replicas agree on, without a leader: CASPaxos (Rystsov, "CASPaxos: Replicated
-//! State Machines without logs", 2018).
+//! Leaderless consensus on one value per key, using CASPaxos (Rystsov, "CASPaxos: Replicated State
+//! Machines without logs", 2018).
 //!
-//! Whoever changes a key asks its replicas to promise a **ballot**: to take nothing of a lower one any more.
-//! A majority's answers have among them whatever was decided before; the change is made of the newest of
-//! these, and decided once a majority has taken it. A read does the same without changing anything, and
-//! needs no more than the first answers if a majority has the same.
+//! To change a key, a proposer asks the replicas to promise a **ballot**, which means that they
+//! will reject all lower ballots. The responses of a majority include every previously decided
+//! state. The proposer applies the change to the newest of these states, and the result is decided
+//! once a majority has accepted it. A read follows the same steps without a change, and can finish
+//! after the first phase if a majority holds the same state.
 //!
-//! | file | what |
+//! | Module | Contents |
 //! |---|---|
-//! | here | what a replica holds, and how it answers |
-//! | `change` | what clients may ask for, and what comes of it |
-//! | `history` | recent requests and their results |
-//! | `clients` | the older form of that record |
-//! | `round` | one try to decide, from the proposer's side |
+//! | this module | The acceptor's state and its responses |
+//! | `change` | Client requests and their results |
+//! | `history` | Recent requests and their results |
+//! | `clients` | The older format of the request history |
+//! | `round` | One Paxos round, from the proposer's side |
 //!
-//! A register is stored as an [`Object`] of one sibling, whose rank and dot are the ballot under which it was
-//! taken. So of two copies the one of the higher ballot is the newer, as where the newest write wins. The
-//! object also carries the request history that deduplicates retries. What was promised
-//! is kept where other objects have `mine`: it is this replica's own, and never learned from another.
+//! A register is stored as an [`Object`] with one sibling, whose rank and dot encode the accepted
+//! ballot. Of two copies, the one with the higher ballot is therefore the newer, as in a
+//! last-write-wins keyspace. The object also carries the request history that deduplicates retries.
+//! The promised ballot is stored in the field where other objects keep their local actor, because
+//! it too is local to the replica and never copied from a peer.
 
 pub mod change;
 mod clients;
@@ -45,17 +47,18 @@ pub const SUPERSEDED: Dot = Dot { actor: Actor(u64::MAX), counter: Counter(0) };
 /// unconditional write with an unknown outcome carry a context for the retry.
 pub const ANY_VERSION: Dot = Dot { actor: Actor(u64::MAX), counter: Counter(1) };
 
-/// Orders all tries to decide about a key. No two have the same.
+/// A Paxos ballot. Ballots totally order the rounds for a key, and no two rounds share one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub struct Ballot {
-    /// Mostly when it was made, as a reading of a [`Counter`]; above all that its proposer has heard of.
+    /// The ballot's time, as a [`Counter`] value. It is usually the creation time, but always
+    /// exceeds that of every ballot the proposer has seen.
     pub time: u64,
-    /// Random: tells apart those of one time.
+    /// A random tie-breaker between ballots with the same time.
     pub tag: u64,
 }
 
 impl Ballot {
-    /// One that is above `seen`.
+    /// Returns a new ballot that is higher than `seen`.
     pub fn above(seen: Self, now_ms: u64, tag: u64) -> Self {
         Self { time: Counter::at_ms(now_ms).0.max(seen.time.saturating_add(1)), tag }
     }
@@ -65,7 +68,7 @@ impl Ballot {
     }
 }
 
-/// What one replica holds of a key.
+/// One replica's Paxos state for a key: the accepted state and the promised ballot.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Register(Object);
 
@@ -80,57 +83,57 @@ pub struct Lease {
 }
 
 impl Lease {
-    /// The expiry time that clients see, in Unix milliseconds. It is only informational: replicas
-    /// measure the lease on their monotonic clocks.
+    /// Returns the expiry time that clients see, in Unix milliseconds. It is only informational:
+    /// replicas measure the lease on their monotonic clocks.
     pub fn expires_at_ms(self) -> u64 {
         self.origin.counter.ms() + self.ttl_ms
     }
 }
 
-/// What a replica is asked.
+/// A request from a proposer to an acceptor.
 #[derive(Clone, Debug)]
 pub enum Ask {
-    /// To take nothing of a lower ballot any more, and to say what it has taken.
+    /// Phase 1: promise to reject lower ballots, and return the accepted state.
     Promise(Ballot),
-    /// To take this, if it has promised this ballot and nothing since; and to promise the `next` one at once:
-    /// then its proposer need not ask for it.
+    /// Phase 2: accept `register` if `ballot` is still the promised ballot. The acceptor also
+    /// promises `next`, so that the proposer can skip phase 1 of its next round.
     Take {
-        /// Under which it was proposed.
+        /// The ballot of the proposal.
         ballot: Ballot,
-        /// What.
+        /// The proposed state.
         register: Register,
-        /// Above that.
+        /// The ballot to promise after accepting. It is higher than `ballot`.
         next: Ballot,
     },
 }
 
-/// Why it did not: it has promised this, or taken it.
+/// An acceptor's rejection, with the highest ballot that it has promised or accepted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Refused(pub Ballot);
 
 impl Register {
-    /// That of a stored copy, whole or none.
+    /// Wraps a stored object, which must be either a complete copy or empty.
     pub fn of(copy: Object) -> Self {
         Self(copy)
     }
 
-    /// As it is stored.
+    /// Converts the register into the object that is stored.
     pub fn into_object(self) -> Object {
         self.0
     }
 
-    /// The same, to be encoded.
+    /// Returns the underlying object, for encoding.
     pub fn object(&self) -> &Object {
         &self.0
     }
 
-    /// The ballot under which it took what it has; the lowest if it has nothing.
+    /// Returns the ballot of the accepted state, or the lowest ballot if nothing has been accepted.
     pub fn taken(&self) -> Ballot {
         let taken = self.0.newest().map(|(rank, dot)| Ballot { time: rank.0, tag: dot.actor.0 });
         taken.unwrap_or_default()
     }
 
-    /// The highest that it has promised.
+    /// Returns the highest promised ballot.
     pub fn promised(&self) -> Ballot {
         let parts = self.0.mine().map(|mine| mine.incarnation.0);
         parts.map_or_else(Ballot::default, |parts| Ballot {
@@ -139,20 +142,21 @@ impl Register {
         })
     }
 
-    /// The same, with this promise.
+    /// Returns the register with its promised ballot set to `ballot`.
     pub fn with_promise(self, ballot: Ballot) -> Self {
         let incarnation = Incarnation(u128::from(ballot.time) << 64 | u128::from(ballot.tag));
         Self(self.0.with_mine(Some(Mine { incarnation, actor: Actor(0) })))
     }
 
-    /// What is to be the copy once it was asked. `floor`: the replica has forgotten ballots of other keys, or
-    /// of this one, up to this time.
+    /// Processes a proposer's request and returns the new state to store. `floor` is the time up to
+    /// which the replica may have discarded ballots, for this key or any other.
     pub fn answer(self, ask: Ask, floor: u64) -> Result<Self, Refused> {
         let above = self.promised().max(self.taken()).max(Ballot { time: floor, tag: u64::MAX });
         match ask {
             Ask::Promise(ballot) if ballot > above => Ok(self.with_promise(ballot)),
-            // Without a promise of its own, it may have forgotten a higher one. And it may have learned since of
-            // what was taken under one.
+            // Accepting requires a promise for this exact ballot, because a replica without one may
+            // have discarded a higher promise. The replica may also have learned a state with a
+            // higher ballot since it promised.
             Ask::Take { ballot, register, next }
                 if ballot == self.promised() && ballot > self.taken() =>
             {
@@ -162,7 +166,8 @@ impl Register {
         }
     }
 
-    /// Takes in what another replica has taken, as if it had been asked to in time; says whether that was so.
+    /// Adopts the state that another replica accepted, as if the accept request had arrived here in
+    /// time. Returns whether the state was adopted.
     pub fn learn(&mut self, other: &Self) -> bool {
         let is_news = other.taken() > self.taken() && other.taken() >= self.promised();
         if is_news {
@@ -171,24 +176,24 @@ impl Register {
         is_news
     }
 
-    /// The value, if there is one.
+    /// Returns the current value, or `None` if the key is unwritten or deleted.
     pub fn value(&self) -> Option<&Record> {
         self.0.siblings().values().next().filter(|record| record.value.is_some())
     }
 
-    /// The lease of the value, if it has a TTL.
+    /// Returns the lease of the value, if it has a TTL.
     pub fn lease(&self) -> Option<Lease> {
         let ttl_ms = self.value().and_then(change::ttl_of)?;
         let origin = History::decode_ttl_origin(self.0.history()).or_else(|| self.name())?;
         Some(Lease { origin, ttl_ms })
     }
 
-    /// Whether it has accepted nothing.
+    /// Returns whether the replica has not accepted any state.
     pub fn is_blank(&self) -> bool {
         self.0.siblings().is_empty()
     }
 
-    /// The version of the last write, or `None` if there has been none.
+    /// Returns the version of the last write, or `None` if there has been none.
     pub fn name(&self) -> Option<Dot> {
         let ballot = self.0.siblings().keys().next()?;
         let dots = self.0.clock().dots();
@@ -196,13 +201,14 @@ impl Register {
             .filter(|it| *it != UNWRITTEN)
     }
 
-    /// The version that an applied request created, or [`SUPERSEDED`] if other writes followed it.
+    /// Returns the version that an applied request created, or [`SUPERSEDED`] if other writes
+    /// followed it.
     pub fn name_of(&self, request: RequestId) -> Dot {
         self.name().filter(|_| self.last_request() == Some(request)).unwrap_or(SUPERSEDED)
     }
 
-    /// The context that matches the current state. The context of a deleted key also matches after
-    /// its tombstone is collected, because clients cannot observe collection.
+    /// Returns the context that matches the current state. The context of a deleted key also
+    /// matches after its tombstone is collected, because clients cannot observe collection.
     pub fn context(&self) -> Clock {
         match self.name() {
             None => Clock::new(),
@@ -211,23 +217,23 @@ impl Register {
         }
     }
 
-    /// The newest ballot or version time in the register. A replica that drops the register must
-    /// promise only later ballots.
+    /// Returns the newest ballot or version time in the register. A replica that drops the register
+    /// must promise only later ballots.
     pub fn newest_time(&self) -> u64 {
         self.taken().max(self.promised()).time.max(self.name().map_or(0, |name| name.counter.0))
     }
 
-    /// Whether it lacks nothing that another replica has taken.
+    /// Returns whether this replica's accepted ballot is at least as high as that of `other`.
     pub fn has_all_of(&self, other: &Self) -> bool {
         self.taken() >= other.taken()
     }
 
-    /// The request of the last write.
+    /// Returns the request ID of the last write.
     pub fn last_request(&self) -> Option<RequestId> {
         self.name().and(self.0.siblings().values().next()).map(|record| record.request)
     }
 
-    /// Whether it has a request history, and therefore records refusals.
+    /// Returns whether the register has a request history, and therefore records rejected requests.
     pub fn has_history(&self) -> bool {
         !self.0.history().is_empty()
     }
@@ -240,7 +246,7 @@ impl Register {
         self.0.clock().upto()
     }
 
-    /// The same state under another ballot.
+    /// Returns the same state under a different ballot.
     pub fn proposed(&self, ballot: Ballot) -> Self {
         match self.is_blank() {
             true => Self::default(),
@@ -248,7 +254,7 @@ impl Register {
         }
     }
 
-    /// The same value with another request history.
+    /// Returns the same value with a different request history.
     fn with_history(&self, history: &History, ballot: Ballot) -> Self {
         self.with_encoded_history(history.encode(), ballot)
     }
@@ -261,7 +267,7 @@ impl Register {
         Self::made_of((self.clients().clone(), history), name, record, ballot)
     }
 
-    /// The state after a write. Without a history, the client table records the request.
+    /// Returns the state after a write. Without a history, the client table records the request.
     fn written(
         &self,
         record: Record,

@@ -1,36 +1,37 @@
-//! One try to decide about a key, from the side of who tries: it is fed the replicas' answers.
+//! The proposer's state machine for one Paxos round. The caller feeds it the acceptors' responses.
 
 use super::{Ballot, Refused, Register};
 use crate::id::Uid;
 use crate::placement::preference::WriteSet;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How a round stands.
+/// The status of the current phase of a round.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Stand {
-    /// Answers are still wanted.
+    /// More responses are needed.
     Open,
-    /// A majority of each set of replicas has said so.
+    /// A majority of every replica set has responded positively.
     Met,
-    /// None can any more.
+    /// Some replica set can no longer reach a majority.
     Lost,
 }
 
-/// One try under one ballot. While copies move, a key has several sets of replicas, and each of them has a say.
+/// One Paxos round under one ballot. During rebalancing a key has several replica sets, and the
+/// round needs a majority in each.
 #[derive(Debug)]
 pub struct Round {
     sets: Vec<WriteSet>,
     promised: BTreeMap<Uid, Register>,
     taken: BTreeSet<Uid>,
     lost: BTreeSet<Uid>,
-    /// What was made of the promises was sent out.
+    /// Whether the round has entered the accept phase.
     is_proposed: bool,
-    /// The highest ballot that anybody told.
+    /// The highest ballot that any acceptor has reported.
     above: Ballot,
 }
 
 impl Round {
-    /// One that begins.
+    /// Starts a round in the prepare phase.
     pub fn new(sets: Vec<WriteSet>) -> Self {
         Self {
             sets,
@@ -42,7 +43,8 @@ impl Round {
         }
     }
 
-    /// One that begins where another ended: these have taken what it decided, and promised the next ballot.
+    /// Starts a round that skips the prepare phase. `acceptors` accepted `decided` in the previous
+    /// round and promised this round's ballot at the same time.
     pub fn after(sets: Vec<WriteSet>, takers: &[Uid], decided: &Register) -> Self {
         let mut round = Self::new(sets);
         round.above = decided.taken();
@@ -50,20 +52,20 @@ impl Round {
         round
     }
 
-    /// A replica has promised the ballot, and had taken this.
+    /// Records a promise from a replica, together with the state that it had accepted.
     pub fn promise(&mut self, from: Uid, register: Register) -> Stand {
         self.above = self.above.max(register.taken());
         self.promised.insert(from, register);
         self.stand(|uid| self.promised.contains_key(uid))
     }
 
-    /// A replica has taken what was proposed.
+    /// Records that a replica accepted the proposal.
     pub fn take(&mut self, from: Uid) -> Stand {
         self.taken.insert(from);
         self.stand(|uid| self.taken.contains(uid))
     }
 
-    /// A replica did not answer, or refused.
+    /// Records that a replica did not respond or rejected the request.
     pub fn fail(&mut self, from: Uid, refused: Option<Refused>) -> Stand {
         self.lost.insert(from);
         self.above = self.above.max(refused.map_or_else(Ballot::default, |Refused(by)| by));
@@ -86,8 +88,8 @@ impl Round {
         }
     }
 
-    /// What there is, by those who have promised: the newest that any of them has taken. And whether it is
-    /// decided already, since so many have it.
+    /// Returns the newest state accepted by any replica that promised, and whether that state is
+    /// already decided because a majority of every set holds it.
     pub fn there(&self) -> (Register, bool) {
         let newest = self.promised.values().max_by_key(|register| register.taken());
         let newest = newest.cloned().unwrap_or_default();
@@ -96,7 +98,8 @@ impl Round {
         (newest, is_decided)
     }
 
-    /// Goes on to have something taken. Returns who may be asked to: those who have promised, and nobody else.
+    /// Enters the accept phase and returns the replicas to send the proposal to. Only replicas that
+    /// promised may receive it.
     pub fn propose(&mut self) -> Vec<Uid> {
         self.is_proposed = true;
         let homes = self.sets.iter().flat_map(|set| &set.members);
@@ -106,20 +109,20 @@ impl Round {
 
     #[cfg(test)]
     pub(super) fn first(&self) -> &Register {
-        self.promised.values().next().expect("somebody has promised")
+        self.promised.values().next().expect("at least one replica should have promised")
     }
 
-    /// Whether a replica said that what it had taken was of this ballot.
+    /// Returns whether a replica reported, in its promise, that it had accepted `ballot`.
     pub fn has_taken(&self, uid: Uid, ballot: Ballot) -> bool {
         self.promised.get(&uid).is_some_and(|register| register.taken() == ballot)
     }
 
-    /// The next ballot has to be above this.
+    /// Returns the highest ballot seen in this round. The next ballot must exceed it.
     pub fn above(&self) -> Ballot {
         self.above
     }
 
-    /// Who has taken what was proposed.
+    /// Returns the replicas that accepted the proposal.
     pub fn takers(&self) -> &BTreeSet<Uid> {
         &self.taken
     }

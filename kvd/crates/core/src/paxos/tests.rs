@@ -1,5 +1,6 @@
-//! Replicas, proposers and a network that does what it likes, on a seed. Every client appends its own number to
-//! the value, or reads it: so what each is told says exactly what came before it.
+//! A seeded simulation of acceptors and proposers on a network that drops and reorders messages.
+//! Each client either appends its own number to the value or reads it, so every result shows
+//! exactly which writes preceded it.
 
 use super::round::{Round, Stand};
 use super::*;
@@ -13,31 +14,31 @@ const REPLICAS: usize = 3;
 const CLIENTS: usize = 12;
 const ROUNDS_MAX: usize = 8;
 
-/// A mistake that somebody might make, for the checks to find.
+/// A deliberately injected protocol bug that the checks must detect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Bug {
     None,
-    /// A promise is answered before it is on disk.
+    /// A promise is acknowledged before it is durable.
     PromiseNotOnDisk,
-    /// So is what was taken.
+    /// An accepted state is acknowledged before it is durable.
     TakenNotOnDisk,
-    /// A read answers what it finds, decided or not.
+    /// A read returns the newest state even if it is not decided.
     ReadWithoutWriting,
-    /// What was taken last is kept, whatever was promised since.
+    /// An acceptor accepts a proposal despite having promised a higher ballot.
     TakesBelowItsPromise,
-    /// Copies are spread without regard to promises.
+    /// Anti-entropy copies accepted states without regard to promises.
     LearnsBelowItsPromise,
-    /// A replica that lost its data goes on as if it had never had any.
+    /// A replica that lost its data takes part in quorums immediately.
     ForgetfulVote,
-    /// Nobody asks whether a promise is from before a loss of data.
+    /// A promise made before a replica lost its data still counts.
     PromiseOfAnotherLife,
-    /// What was taken under a low ballot is thought to be as good.
+    /// The proposer uses the first promised state instead of the one with the highest ballot.
     FirstAnswerCounts,
-    /// One replica is enough.
+    /// A single replica counts as a quorum.
     NoMajority,
 }
 
-/// Splitmix: any numbers do, as long as a seed gives the same.
+/// A SplitMix64 random number generator. The simulation needs only reproducibility from it.
 struct Chance(u64);
 
 impl Chance {
@@ -58,9 +59,9 @@ impl Chance {
 struct Replica {
     held: Register,
     on_disk: Register,
-    /// How often it was started with nothing.
+    /// The number of times the replica has restarted with no data.
     life: u32,
-    /// What it has heard of the others' lives.
+    /// The incarnation that this replica knows for each other replica.
     lives: [u32; REPLICAS],
     has_no_vote: bool,
     top: u64,
@@ -74,11 +75,12 @@ struct Client {
     round: Round,
     number: usize,
     ballot: Ballot,
-    /// The lives of those who promised.
+    /// The incarnations of the replicas that promised.
     lives: BTreeMap<usize, u32>,
     proposed: Option<Register>,
     ended: Option<(usize, Vec<u8>)>,
-    /// What its replicas have promised with what they took, for whoever goes on from there.
+    /// The ballot that the acceptors promised along with accepting, and the decided state, for a
+    /// client that continues from this round.
     next: Option<(Ballot, Register)>,
 }
 
@@ -109,7 +111,7 @@ fn list(register: &Register) -> Vec<u8> {
     }
 }
 
-/// What a client leaves of what is there.
+/// Returns the state after `client` appends its number to `current`.
 fn appended(there: &Register, client: usize, ballot: Ballot) -> Register {
     let value = [&list(there)[..], &[client as u8]].concat();
     let record = Record {
@@ -119,7 +121,7 @@ fn appended(there: &Register, client: usize, ballot: Ballot) -> Register {
         rank: None,
         ends_ms: Some(change::end_after(1)),
     };
-    // Like an add, it keeps the lease that the first write started.
+    // Like an increment, the append keeps the lease that the first write started.
     let mut history = History::default();
     history.ttl_origin = there.lease().map(|lease| lease.origin);
     there.written(record, Some(&history), ballot, 0)
@@ -185,7 +187,7 @@ impl World {
         self.ask_for_promises(self.clients.len() - 1);
     }
 
-    /// Some client that got nowhere begins a new round.
+    /// Starts a new round for a random client that has not finished.
     fn try_again(&mut self) {
         if self.clients.is_empty() {
             return;
@@ -242,7 +244,7 @@ impl World {
                     }
                 }
                 if !takes && said.is_ok() {
-                    said = Ok(promised); // what it had
+                    said = Ok(promised); // a promise returns the previous state
                 }
                 let life = replica.life;
                 let asked = (client, number, takes);
@@ -315,7 +317,8 @@ impl World {
         }
     }
 
-    /// Goes on from where another client of the same node ended, whose replicas have promised that already.
+    /// Starts a client that continues from the finished round of another client on the same node,
+    /// using the ballot that the acceptors already promised.
     fn go_on(&mut self, from: usize) {
         let before = &mut self.clients[from];
         let Some((ballot, there)) = before.next.take() else { return };
@@ -323,7 +326,7 @@ impl World {
         let lives = before.lives.clone();
         let at = self.clients.len();
         self.begin();
-        self.under_way.truncate(self.under_way.len() - REPLICAS); // it need not ask
+        self.under_way.truncate(self.under_way.len() - REPLICAS); // discard the prepare messages, which this client skips
         let client = &mut self.clients[at];
         let sets = vec![WriteSet { members: (0..REPLICAS).map(uid).collect(), needed: 2 }];
         client.round = Round::after(sets, &takers, &there);
@@ -332,7 +335,7 @@ impl World {
         self.propose(at, next);
     }
 
-    /// One replica hears what another has, as by a comparison.
+    /// Copies one replica's accepted state to another, as anti-entropy does.
     fn spread(&mut self) {
         let (from, to) = (self.chance.below(REPLICAS), self.chance.below(REPLICAS));
         let theirs = self.replicas[from].held.clone();
@@ -357,7 +360,7 @@ impl World {
         self.under_way.retain(is_there);
     }
 
-    /// One at a time: more is a loss of data.
+    /// Wipes one replica, unless another is still recovering. Losing two at once can lose data.
     fn lose_data(&mut self) {
         if self.replicas.iter().any(|replica| replica.has_no_vote) {
             return;
@@ -368,7 +371,8 @@ impl World {
         self.replicas[at] = Replica { life, lives, has_no_vote, ..Replica::default() };
     }
 
-    /// A replica without a vote has compared with all others, who know by then that it lost its data.
+    /// Completes the recovery of a wiped replica: it synchronizes with all other replicas, which
+    /// learn of its new incarnation.
     fn come_back(&mut self) {
         let Some(at) = (0..REPLICAS).find(|at| self.replicas[*at].has_no_vote) else { return };
         for other in (0..REPLICAS).filter(|other| *other != at) {
@@ -382,7 +386,8 @@ impl World {
         self.replicas[at].has_no_vote = false;
     }
 
-    /// All that was told is one list that only grew, in the order in which clients came.
+    /// Checks linearizability: all results must be prefixes of one growing list, consistent with
+    /// the real-time order of the clients.
     fn check(&self) -> Result<(), String> {
         if self.leases.windows(2).any(|pair| pair[0] != pair[1]) {
             return Err(format!("the lease changed: {:?}", self.leases));
@@ -394,13 +399,13 @@ impl World {
         ended.sort_by_key(|(.., (_, list))| list.len());
         for (at, _, reads, (_, list)) in &ended {
             if !reads && list.iter().filter(|it| **it == *at as u8).count() != 1 {
-                return Err(format!("{at} is not once in {list:?}"));
+                return Err(format!("client {at} does not appear exactly once in {list:?}"));
             }
         }
         for pair in ended.windows(2) {
             let (shorter, longer) = (&pair[0].3.1, &pair[1].3.1);
             if !longer.starts_with(shorter) {
-                return Err(format!("{shorter:?} and then {longer:?}"));
+                return Err(format!("{shorter:?} is not a prefix of {longer:?}"));
             }
         }
         for (before, .., (at, earlier)) in &ended {
@@ -408,7 +413,8 @@ impl World {
                 let is_behind = later.len() < earlier.len()
                     || (later.len() == earlier.len() && !reads && before != after);
                 if at < began && is_behind {
-                    return Err(format!("{after} began after {before} had {earlier:?}: {later:?}"));
+                    return Err(format!("client {after} started after client {before} saw {earlier:?}, but saw \
+                         {later:?}"));
                 }
             }
         }
@@ -460,7 +466,7 @@ fn what_was_learned_since_is_not_replaced_by_what_is_older() {
     };
     let made = |time| Register::default().written(record.clone(), None, ballot(time), 0);
     let mut register = Register::default().answer(Ask::Promise(ballot(3)), 0).unwrap();
-    assert!(!register.learn(&made(2)), "it promised to take nothing below");
+    assert!(!register.learn(&made(2)), "a state below the promised ballot should be ignored");
     assert!(register.learn(&made(5)));
     assert_eq!(
         register.answer(Ask::Take { ballot: ballot(3), register: made(3), next: ballot(4) }, 0),

@@ -1,31 +1,35 @@
-//! The layouts that count: the newest, and those before it that requests still have to heed while
-//! copies move. A change of who holds a key, or of how many must answer, never makes a read miss a
-//! write, and waits for nobody but the replicas concerned.
+//! The active layouts: the newest layout, and the earlier ones that requests must still honor
+//! during rebalancing. A change to a key's replicas or quorum sizes never makes a read miss a
+//! write, and it waits only for the replicas concerned.
 //!
-//! For a partition of a keyspace, a layout has a *config*: its replicas, R and W. A layout that says
-//! the same as the only newest config below it keeps that; else it begins a new one, which goes
-//! through these steps:
+//! For each partition of a keyspace, a layout defines a *config*: the replicas, R and W. If exactly
+//! one newest config precedes a layout and the layout defines the same values, the layout inherits
+//! that config. Otherwise it starts a new config, which goes through four steps:
 //!
-//! 1. *Learn*: a replica refuses the writes of a coordinator that does not know one of the configs
-//!    the replica knows. From then on a write needs W acknowledgements in every config.
-//! 2. *Sync*: each new replica compares its copies with the replicas of a readable config, once they
-//!    have learned of the new one. N-W+1 of them have, between them, every write that W acknowledged
-//!    before; a request may have asked for fewer, so it is all that are alive (`crate::placement::partners`).
-//! 3. *Flip*: once W replicas of the new config are synced, it is readable.
-//! 4. *Close*: a replica that knows a readable config above its own refuses to be read under its
-//!    own. Once W have, too few are left to be read from or synced from: writers drop the config.
+//! 1. *Learn*: a replica rejects writes from a coordinator that does not know every config that the
+//!    replica knows. From then on, a write needs W acknowledgements in every config.
+//! 2. *Sync*: each new replica synchronizes with the replicas of a readable config, once those have
+//!    learned of the new config. Any N-W+1 of them together hold every write that W replicas
+//!    acknowledged. Because a request may have asked for a smaller W, the new replica synchronizes
+//!    with all of them that are alive (`crate::placement::partners`).
+//! 3. *Flip*: once W replicas of the new config are synced, the config is readable.
+//! 4. *Close*: a replica that knows of a newer readable config rejects reads under its older
+//!    config. Once W replicas have closed it, too few remain to read or sync from. The config is
+//!    then *retired*, and writers drop it.
 //!
-//! What a replica has done (synced, closed) it remembers on its disk before it tells; nothing is
-//! ever taken back, so what nodes know of each other only grows, and they may hear of it in any
-//! order. When every config but those of the newest layout is closed, everybody who holds a
-//! partition is synced, who leaves has given away all and who stays has said that it knows, the
-//! newest layout is *settled* and the others are forgotten.
+//! A replica persists its progress (synced, closed) before it announces it. Progress is never
+//! revoked, so each node's knowledge only grows and updates may arrive in any order.
 //!
-//! Layouts form a lattice: a merge stands for the set of changes it merges. So nodes that know the
-//! same changes have the same newest layout, whatever way they heard of them.
+//! The newest layout is *settled*, and the older ones are dropped, when all of the following hold:
+//! every config other than those of the newest layout is retired, every replica is synced, every
+//! leaving node has handed off its data, and every remaining node has acknowledged the layout.
 //!
-//! The four steps are those of the design's transition protocol, in the line of Garage's layout
-//! history and of RAMBO's reconfiguration (Lynch and Shvartsman, DISC 2002).
+//! Layouts form a lattice in which a merge represents the set of changes that it combines. Nodes
+//! that know the same changes therefore have the same newest layout, regardless of how they learned
+//! of them.
+//!
+//! This transition protocol follows Garage's layout history and RAMBO's reconfiguration (Lynch and
+//! Shvartsman, DISC 2002).
 
 mod config;
 mod marks;
@@ -40,107 +44,113 @@ use crate::placement::layout::{Layout, LayoutError, Member, PARENTS_MAX};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
-/// Most layouts that count at once. At this bound a change is refused, but for one that removes a
-/// node: that is how an operator gets out of it.
+/// The maximum number of active layouts. At this limit, changes are rejected, except for the
+/// removal of a node, which is how an operator unblocks the cluster.
 pub const OPEN_MAX: usize = 16;
 
-/// The same for a change of nothing but addresses: nodes make it by themselves, and must not be cut
-/// off by another that stays away.
+/// The maximum number of active layouts for a change that only updates addresses. Nodes make such
+/// changes automatically and must not become unreachable because another node stays down.
 pub const ADDRESSES_MAX: usize = 32;
 
-/// Most that a node can know of: as many as a set of them has bits. Sides of a split may each come
-/// to [`OPEN_MAX`]; and of changes made at once every node makes the merges of those it has heard of
-/// so far, which may be others than its neighbours' and stay until all is settled.
+/// The maximum number of layouts that a node can track, limited by the width of the bit set. Each
+/// side of a network partition may reach [`ACTIVE_LAYOUTS_MAX`]. In addition, with concurrent
+/// changes each node merges those that it has received so far. These intermediate merges can differ
+/// between nodes and remain until the history settles.
 const LAYOUTS_MAX: usize = Bits::BITS as usize;
 
-/// A set of layouts, or of configs, by their positions.
+/// A bit set of layouts or configs, indexed by position.
 type Bits = u128;
 
-/// Layouts gone beyond whose ids are remembered. A node that was away for longer has to be
-/// removed and added.
+/// The number of superseded layouts whose IDs are retained. A node that misses more layouts than
+/// this must be removed and added again.
 pub const PAST_MAX: usize = 1024;
 
-/// Of those, so many keep what was said of them.
+/// The number of most recent superseded layouts whose notes are retained.
 pub const NOTES_MAX: usize = 64;
 
-/// So much later than those before is the word that all is settled. Orders that are given elsewhere
-/// at that moment, for what is settled, must not outlast it.
+/// The amount by which settling advances the stamp of the rebalancing settings. The jump ensures
+/// that settings changed concurrently on other nodes, for the transition that just ended, do not
+/// outlive it.
 const SETTLED_STAMPS: u64 = 1 << 16;
 
-/// Why what a node knows cannot grow by this.
+/// The reason a layout history cannot be built or extended.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum HistoryError {
-    /// The layouts do not go together.
+    /// The layouts are invalid or cannot be merged.
     #[error(transparent)]
     Layout(#[from] LayoutError),
-    /// Above [`OPEN_MAX`], or the number a node can know of.
+    /// The number of active layouts exceeds [`ACTIVE_LAYOUTS_MAX`] or the number that a node can
+    /// track.
     #[error(
-        "{found} layouts count at once, above the {allowed} allowed: \
-             `kvctl ops list` has them"
+        "too many active layouts: {found} exceeds the limit of {allowed}; run `kvctl ops list` \
+         to see the operations in progress"
     )]
     TooMany {
-        /// So many.
+        /// The number of layouts that would be active.
         found: usize,
-        /// At most so many.
+        /// The maximum number of active layouts.
         allowed: usize,
     },
-    /// Nothing at all is known.
-    #[error("no layout is told")]
+    /// The history contains no layouts.
+    #[error("layout history is empty")]
     Empty,
 }
 
-/// A layout gone beyond.
+/// A record of a superseded layout.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Past {
-    /// Which.
+    /// The ID of the layout.
     pub id: LayoutId,
-    /// How deep.
+    /// The depth of the layout.
     pub depth: u64,
-    /// What its maker said of it.
+    /// The note that the layout's creator attached to it.
     pub note: Vec<u8>,
-    /// When it was gone beyond, Unix milliseconds.
+    /// The time the layout was superseded, in Unix milliseconds.
     pub ended_at_ms: u64,
 }
 
-/// A settled layout.
+/// The record of a settled layout.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Settled {
-    /// Since when, Unix milliseconds.
+    /// The time the layout settled, in Unix milliseconds.
     pub at_ms: u64,
-    /// What came before it, oldest first.
+    /// The superseded layouts that preceded it, oldest first.
     pub past: Vec<Past>,
 }
 
-/// How moves should go.
+/// The operator's settings for rebalancing.
 ///
-/// Of two, the greater counts: that of the later stamp, and of two said at once the same one
-/// everywhere.
+/// When two versions conflict, the greater one wins. That is the one with the later stamp, and ties
+/// are broken identically on all nodes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct Control {
-    /// How often orders were given.
+    /// A logical clock that increases with every change to the settings.
     pub stamp: u64,
-    /// Nothing is to move.
+    /// Whether rebalancing is paused.
     pub paused: bool,
-    /// Bytes a second that a node may receive; 0: no bound; `None`: as it was started.
+    /// The rate at which a node may receive data, in bytes per second. 0 means unlimited, and
+    /// `None` means the limit that the node was started with.
     pub bytes_per_second: Option<u64>,
 }
 
-/// What a node knows of the layouts; see the module's head.
+/// A node's view of the active layouts and of the transitions between them. See the module
+/// documentation.
 #[derive(Clone, Debug)]
 pub struct History {
-    /// What is below comes before.
+    /// The active layouts in topological order, ancestors first.
     layouts: Vec<Arc<Layout>>,
-    /// Of each, the set of those strictly below it, as bits.
+    /// For each layout, the set of layouts that strictly precede it.
     below: Vec<Bits>,
-    /// Position of the newest.
+    /// The index of the newest layout.
     head: usize,
     settled: BTreeMap<LayoutId, Settled>,
     marks: Marks,
-    /// Who knows a layout as the newest, and, if it is no member of that, has given everything away.
+    /// The newest layout that each node has acknowledged. A node that is not a member of that
+    /// layout acknowledges it only after handing off all its data.
     left: BTreeMap<Uid, LayoutId>,
     control: Control,
-    /// The partitions that the layouts have more than one config of, once somebody has asked: a
-    /// change concerns few of them, and what nodes do for it changes nothing of that.
+    /// A lazily computed list of the partitions that have more than one config. A change usually
+    /// affects few partitions, and the progress of a transition does not change the list.
     open: Arc<OnceLock<Vec<Part>>>,
 }
 
@@ -155,7 +165,7 @@ impl PartialEq for History {
 }
 
 impl History {
-    /// Of a cluster that has had one layout.
+    /// Creates the history of a cluster that has had only one layout.
     pub fn new(first: Layout) -> Self {
         let settled = BTreeMap::from([(first.id(), Settled::default())]);
         Self {
@@ -170,10 +180,11 @@ impl History {
         }
     }
 
-    /// Of what was told or stored.
+    /// Builds a history from parts received from a peer or loaded from disk.
     ///
     /// # Errors
-    /// No layout, too many, or layouts that do not go together.
+    ///
+    /// Fails if there are no layouts or too many, or if the layouts cannot be merged.
     pub fn from_parts(
         layouts: Vec<Arc<Layout>>,
         settled: BTreeMap<LayoutId, Settled>,
@@ -224,42 +235,43 @@ impl History {
         Ok(history)
     }
 
-    /// The newest layout.
+    /// Returns the newest layout.
     pub fn head(&self) -> &Arc<Layout> {
         &self.layouts[self.head]
     }
 
-    /// All that count, what is below first.
+    /// Returns all active layouts, ancestors first.
     pub fn layouts(&self) -> &[Arc<Layout>] {
         &self.layouts
     }
 
-    /// Whether nothing counts but the newest.
+    /// Returns whether the newest layout is the only active one.
     pub fn is_settled(&self) -> bool {
         self.layouts.len() == 1
     }
 
-    /// Settled layouts, by id.
+    /// Returns the settled layouts, by ID.
     pub fn settled(&self) -> &BTreeMap<LayoutId, Settled> {
         &self.settled
     }
 
-    /// What nodes have done.
+    /// Returns the sync and close progress of all nodes.
     pub fn marks(&self) -> &Marks {
         &self.marks
     }
 
-    /// Who has left under which layout, or, as a member of it, knows it.
+    /// Returns the newest layout that each node has acknowledged. For a node that is not a member
+    /// of that layout, the entry means that it has handed off all its data.
     pub fn left(&self) -> &BTreeMap<Uid, LayoutId> {
         &self.left
     }
 
-    /// How moves should go.
+    /// Returns the rebalancing settings.
     pub fn control(&self) -> Control {
         self.control
     }
 
-    /// Whether this layout counts, or did.
+    /// Returns whether the layout is active or is a known superseded layout.
     pub fn knows(&self, id: LayoutId) -> bool {
         self.position(id).is_some() || self.is_past(id)
     }
@@ -272,50 +284,51 @@ impl History {
         self.layouts.iter().position(|layout| layout.id() == id)
     }
 
-    /// The ring is cut into 2^this partitions at the finest.
+    /// Returns the largest number of partition bits among the active layouts.
     pub fn bits(&self) -> u32 {
         let bits = self.layouts.iter().map(|layout| layout.partition_bits()).max();
-        bits.expect("there is a layout")
+        bits.expect("history should contain at least one layout")
     }
 
-    /// Everybody who has a part: the members of the newest layout, and of the others who is not
-    /// lost. In order of uid.
+    /// Returns the members of all active layouts, except lost nodes, ordered by UID.
     pub fn members(&self) -> Vec<Member> {
         let mut all: BTreeMap<Uid, &Member> = BTreeMap::new();
         for layout in &self.layouts {
             for member in layout.members() {
-                all.insert(member.uid, member); // the newest layout's word comes last
+                all.insert(member.uid, member); // the newest layout comes last and wins
             }
         }
         let there = all.into_values().filter(|member| !self.is_lost(member.uid));
         there.cloned().collect()
     }
 
-    /// Whether this node is dead and removed: nobody waits for it.
+    /// Returns whether the node was removed as dead. No transition waits for a lost node.
     pub fn is_lost(&self, uid: Uid) -> bool {
         self.layouts.iter().any(|layout| layout.is_lost(uid))
     }
 
-    /// Whether `me` is to take it from these, who say that it was removed, that it has no part any
-    /// more: from more than half of the members of the newest layout it knows. One alone may not
-    /// know that it is to stay after all; and who leaves as it does may be gone before it is asked.
+    /// Returns whether `me` should accept that it has been removed, given the nodes that reported
+    /// its removal. This requires more than half of the other members of the newest layout that
+    /// `me` knows. A single node may not know yet that the removal was reverted. Nodes that are
+    /// also leaving do not count, because they may be gone before they are asked.
     pub fn is_removed_by(&self, me: Uid, told_by: &BTreeSet<Uid>) -> bool {
         let stay = self.head().members().iter().map(|member| member.uid).filter(|uid| *uid != me);
         let told = stay.clone().filter(|uid| told_by.contains(uid)).count();
         told * 2 > stay.count()
     }
 
-    /// All keyspaces that any layout has.
+    /// Returns the keyspaces of all active layouts.
     pub fn keyspaces(&self) -> BTreeSet<KeyspaceId> {
         self.layouts.iter().flat_map(|layout| layout.keyspaces().keys().copied()).collect()
     }
 
-    // === how it grows ===
+    // === Extending the history ===
 
-    /// With a child of the newest layout.
+    /// Returns the history extended by a child of the newest layout.
     ///
     /// # Errors
-    /// Too many count at once, unless it removes a node.
+    ///
+    /// Fails if too many layouts would be active, unless the child removes a node.
     pub fn with_child(&self, child: Layout) -> Result<Self, HistoryError> {
         let (found, head) = (self.layouts.len() + 1, self.head());
         let allowed = if child.differs_by_addresses(head) { ADDRESSES_MAX } else { OPEN_MAX };
@@ -330,17 +343,19 @@ impl History {
         Self::build(layouts, settled, marks, left, self.control)
     }
 
-    /// All that this node and another know: commutative, and never less than either.
+    /// Merges this history with a peer's. The merge is commutative and loses no information from
+    /// either side.
     ///
     /// # Errors
-    /// The layouts are of two clusters, or together too many.
+    ///
+    /// Fails if the layouts belong to different clusters or are too many in total.
     pub fn join(&self, other: &Self) -> Result<Self, HistoryError> {
         if self == other {
             return Ok(self.clone());
         }
         let control = self.control.max(other.control);
         if self.ids().eq(other.ids()) && self.settled == other.settled {
-            // By far the most common: somebody has done more for what both know.
+            // Fast path: the layouts are the same, and only the progress differs.
             let mut next = Self { control, ..self.clone() };
             next.marks.join(&other.marks);
             next.join_left(&other.left);
@@ -355,7 +370,8 @@ impl History {
                 .and_modify(|ours| ours.join(theirs))
                 .or_insert_with(|| theirs.clone());
         }
-        // What counts no more on one side is left out, unless the other has come another way.
+        // Layouts that one side has dropped are pruned again, unless the other side has a
+        // concurrent branch.
         let mut marks = self.marks.clone();
         marks.join(&other.marks);
         let mut next = Self::build(layouts, settled, marks, self.left.clone(), control)?;
@@ -366,8 +382,9 @@ impl History {
         Ok(next)
     }
 
-    /// Of two words of one node the later counts: it is of the layout that is above. That need be
-    /// neither the deeper one nor the one of the greater id.
+    /// Merges layout acknowledgements, keeping the later one for each node. The later one is for
+    /// the layout that is higher in the lattice, which need not be the deeper one or the one with
+    /// the greater ID.
     fn join_left(&mut self, other: &BTreeMap<Uid, LayoutId>) {
         for (uid, theirs) in other {
             let ours = self.left.get(uid).and_then(|ours| self.position(*ours));
@@ -378,7 +395,7 @@ impl History {
         self.tidy();
     }
 
-    /// With other orders for moves.
+    /// Returns the history with updated rebalancing settings.
     pub fn with_control(&self, paused: Option<bool>, bytes_per_second: Option<u64>) -> Self {
         let mut next = self.clone();
         next.control.stamp += 1;
@@ -395,13 +412,15 @@ impl History {
         self.layouts.iter().map(|layout| (layout.id(), Arc::clone(layout))).collect()
     }
 
-    /// Settles the newest layout, if nothing from before it counts any more. Says whether it did.
+    /// Settles the newest layout if all transitions to it are complete. Returns whether it was
+    /// settled by this call.
     pub fn settle(&mut self, now_ms: u64) -> bool {
         let waits = self.is_settled() || self.waits_for_any(self.open_parts().iter().copied());
         !waits && self.settle_now(now_ms)
     }
 
-    /// The same as if the ring had these partitions alone: for those who simulate only some of it.
+    /// Works like [`Self::settle`], but considers only the given partitions. Simulations that model
+    /// part of the ring use this.
     pub fn settle_of(&mut self, now_ms: u64, parts: impl IntoIterator<Item = Part>) -> bool {
         let waits = self.is_settled() || self.waits_for_any(parts);
         !waits && self.settle_now(now_ms)
@@ -410,14 +429,16 @@ impl History {
     fn settle_now(&mut self, now_ms: u64) -> bool {
         let id = self.head().id();
         self.settled.insert(id, Settled { at_ms: now_ms, past: Vec::new() });
-        // Orders were for what is done now: the next change is not to find itself paused.
+        // The settings applied to the transition that just ended. Reset them so that the next
+        // change does not start paused.
         let stamp = self.control.stamp.saturating_add(SETTLED_STAMPS);
         self.control = Control { stamp, ..Control::default() };
         self.prune();
         true
     }
 
-    /// Forgets what is below a settled layout that everything else is above.
+    /// Drops the ancestors of the newest settled layout that every other layout either precedes or
+    /// follows.
     fn prune(&mut self) {
         let base = (0..self.layouts.len()).rev().find(|&at| {
             let others = (0..self.layouts.len()).filter(|&other| other != at);
@@ -431,7 +452,8 @@ impl History {
         if gone == 0 {
             return;
         }
-        // First, while what is to go still tells which config is whose.
+        // Rebase the marks first, while the dropped layouts can still identify the origin of each
+        // config.
         let root = self.layouts[base].id();
         let marks = self.marks_renamed(base, gone);
         let mut settled = self.settled.get(&root).cloned().unwrap_or_default();
@@ -451,12 +473,13 @@ impl History {
         let kept = |at: &usize| gone >> at & 1 == 0;
         let left = (0..self.layouts.len()).filter(kept).map(|at| Arc::clone(&self.layouts[at]));
         (self.layouts, self.below) = ordered(left.collect(), &self.settled);
-        self.head = self.position(head).expect("the newest is never below another");
+        self.head = self.position(head).expect("the newest layout should never be pruned");
         self.marks = self.normalized(&marks);
         self.tidy();
     }
 
-    /// Once nothing is under way, what was done for it is of no more use.
+    /// Drops acknowledgements of inactive layouts, and all progress records once no transition is
+    /// in progress.
     fn tidy(&mut self) {
         let known: BTreeSet<LayoutId> = self.layouts.iter().map(|it| it.id()).collect();
         self.left.retain(|_, id| known.contains(id));
@@ -478,7 +501,8 @@ impl Settled {
     }
 
     fn tidy(&mut self) {
-        // Of two words on one the earlier end, and the note that is still there.
+        // Among duplicate entries, prefer one that still has its note, and then the earlier end
+        // time.
         self.past.sort_by_key(|it| (it.depth, it.id, it.note.is_empty(), it.ended_at_ms));
         self.past.dedup_by_key(|it| it.id);
         let over = self.past.len().saturating_sub(PAST_MAX);
@@ -488,7 +512,7 @@ impl Settled {
     }
 }
 
-/// The layouts in an order in which what is below comes before, and of each those below it.
+/// Sorts the layouts topologically, ancestors first, and returns each layout's set of predecessors.
 fn ordered(
     mut all: Vec<Arc<Layout>>,
     settled: &BTreeMap<LayoutId, Settled>,
@@ -496,7 +520,8 @@ fn ordered(
     all.sort_by_key(|layout| (layout.depth(), layout.id()));
     let below_each = below(&all, settled);
     let mut order: Vec<usize> = (0..all.len()).collect();
-    // A merge of more may be no deeper than one of less. Whatever is above has more below it.
+    // Depth is not enough, because a merge of more changes may be no deeper than a merge of fewer.
+    // A later layout always has more predecessors.
     order.sort_by_key(|at| (below_each[*at].count_ones(), *at));
     let place = |bits: Bits| {
         let moved = order.iter().enumerate().filter(|(_, at)| bits >> **at & 1 == 1);
@@ -506,10 +531,11 @@ fn ordered(
     (order.iter().map(|at| Arc::clone(&all[*at])).collect(), below)
 }
 
-/// Of each layout those strictly below it. One is below another if all its changes are among the
-/// other's; of two that have the same ones, the lesser is below.
+/// Returns, for each layout, the set of layouts that strictly precede it. A layout precedes another
+/// if all its changes are among the other's. Of two layouts with the same changes, the one that
+/// sorts first precedes the other.
 fn below(all: &[Arc<Layout>], settled: &BTreeMap<LayoutId, Settled>) -> Vec<Bits> {
-    // Ids of everything each descends from, itself included.
+    // The IDs of each layout and all its ancestors.
     let mut lines: Vec<BTreeSet<LayoutId>> = Vec::with_capacity(all.len());
     for (at, layout) in all.iter().enumerate() {
         let mut line = BTreeSet::from([layout.id()]);
@@ -524,8 +550,8 @@ fn below(all: &[Arc<Layout>], settled: &BTreeMap<LayoutId, Settled>) -> Vec<Bits
         }
         lines.push(line);
     }
-    // Parents may come in any order of a line, and a merge of merges says what one of all their
-    // changes does: until nothing is added.
+    // Iterate to a fixed point, because ancestors may be discovered in any order and a merge of
+    // merges is equivalent to a merge of all their changes.
     let is_within = |one: &Layout, line: &BTreeSet<LayoutId>| {
         line.contains(&one.id())
             || (one.parents().len() > 1 && one.parents().iter().all(|parent| line.contains(parent)))
@@ -561,8 +587,8 @@ fn maximal(below: &[Bits]) -> Vec<usize> {
     (0..below.len()).filter(|at| covered >> at & 1 == 0).collect()
 }
 
-/// The newest changes that these heads stand for: merges are taken apart, so that the same changes
-/// make the same merge.
+/// Returns the newest changes that these heads represent. Merges are expanded into their parents,
+/// so that the same changes always produce the same merge.
 fn changes_below<'a>(all: &'a [Arc<Layout>], below: &[Bits], heads: &[usize]) -> Vec<&'a Layout> {
     let position = |id: &LayoutId| all.iter().position(|layout| layout.id() == *id);
     let mut changes: BTreeSet<usize> = heads.iter().copied().collect();
@@ -579,7 +605,8 @@ fn changes_below<'a>(all: &'a [Arc<Layout>], below: &[Bits], heads: &[usize]) ->
     let is_newest =
         |at: &usize| !changes.iter().any(|other| other != at && below[*other] >> at & 1 == 1);
     let mut newest: Vec<usize> = changes.iter().copied().filter(is_newest).collect();
-    // More than a layout can name: some of them make one, which is merged with the rest as it is.
+    // There are more changes than a layout can have parents. Merge some of the heads now; the
+    // result is then merged with the rest.
     if newest.len() > PARENTS_MAX {
         newest = heads.to_vec();
         newest.truncate(PARENTS_MAX);

@@ -1,21 +1,21 @@
-//! A member of the cluster, as its layout names it.
+//! A cluster member as recorded in the layout.
 
 use crate::id::Uid;
 
-/// Largest weight of a member.
+/// The maximum weight of a member.
 pub const WEIGHT_MAX: u32 = 1_000_000;
 
-/// A node of the cluster.
+/// A node in the cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Member {
-    /// Identifies the node, whatever its address.
+    /// The node's ID, which is independent of its address.
     pub uid: Uid,
-    /// What people call it; unique in the cluster.
+    /// The node's human-readable name, which is unique in the cluster.
     pub name: String,
-    /// Where it is reached, HOST:PORT; unique in the cluster.
+    /// The node's address as HOST:PORT, which is unique in the cluster.
     pub address: String,
-    /// What fails together; copies are kept in different zones as far as there are zones.
+    /// The node's failure domain. Replicas are placed in different zones where possible.
     pub zone: String,
-    /// How much it should hold relative to the others, 1 to [`WEIGHT_MAX`].
+    /// The node's share of the data relative to other nodes, from 1 to [`WEIGHT_MAX`].
     pub weight: u32,
 }

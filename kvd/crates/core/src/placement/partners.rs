@@ -1,32 +1,35 @@
-//! With whom a copy has to be level before it counts, or before another is given up.
+//! Selects the replicas that a copy must synchronize with before it counts as complete, or before
+//! an old copy is dropped.
 //!
-//! N-W+1 replicas have between them every write that a keyspace's W acknowledged. A request may ask
-//! for fewer acknowledgements, and what it wrote may be on any one of them alone. So a copy has to be
-//! level with all that are alive. One that is dead is not waited for if the others are enough:
-//! a change would wait for ever for a node that never comes back.
+//! Any N-W+1 replicas together hold every write that was acknowledged with the keyspace's W.
+//! However, a request may ask for fewer acknowledgements, and its write may then exist on any
+//! single replica. A copy must therefore synchronize with all live replicas. A dead replica is
+//! skipped if the others are sufficient, because a transition would otherwise wait forever for a
+//! node that never returns.
 
 use crate::id::Uid;
 
-/// A node that has been down for so long is taken to be dead: a restart takes less. If it is back
-/// later, what it alone has reaches the others as it compares with them.
+/// The downtime after which a node is treated as dead. A restart takes less time. If the node
+/// returns later, anti-entropy propagates the writes that only it has.
 pub const DEAD_AFTER_MS: u64 = 10_000;
 
-/// How a replica is, as whoever has to compare with it sees it.
+/// The state of a replica, as seen by a node that needs to synchronize with it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Standing {
-    /// It answers.
+    /// The replica is reachable.
     There,
-    /// It answers, and lost data: what it has is taken, but it stands for none of what it lost.
+    /// The replica is reachable but has lost data. It is synchronized with, but does not count
+    /// toward the required number.
     Lossy,
-    /// It does not answer now: its link broke, or it is starting.
+    /// The replica is temporarily unreachable, because its connection broke or it is starting.
     Away,
-    /// It has been down for long.
+    /// The replica has been down for at least [`DEAD_AFTER_MS`].
     Dead,
 }
 
 impl Standing {
-    /// Of one without a link. `down_ms`: for how long it has been down; `None`: it is not known to
-    /// be.
+    /// Returns the state of a replica without a connection. `down_ms` is how long it has been down,
+    /// or `None` if it is not known to be down.
     pub fn unlinked(down_ms: Option<u64>) -> Self {
         match down_ms {
             Some(ms) if ms >= DEAD_AFTER_MS => Self::Dead,
@@ -35,11 +38,13 @@ impl Standing {
     }
 }
 
-/// Whom of `candidates` to compare with, so that `needed` of them stand for all that was
-/// acknowledged, and nothing that is on one of them alone is missed.
+/// Selects the candidates to synchronize with. At least `needed` of them must be intact, so that
+/// they hold every acknowledged write. All reachable candidates are selected, so that no write
+/// stored on a single replica is missed.
 ///
 /// # Errors
-/// Not yet: whom that waits for, if there is anybody.
+///
+/// Fails if synchronization must wait. The error contains the node to wait for, if there is one.
 pub fn partners(candidates: &[(Uid, Standing)], needed: usize) -> Result<Vec<Uid>, Option<Uid>> {
     let all = |standing| candidates.iter().filter(move |it| it.1 == standing).map(|it| it.0);
     if let Some(away) = all(Standing::Away).next() {
@@ -65,8 +70,8 @@ mod tests {
     #[test]
     fn all_that_are_alive_are_compared_with_though_fewer_would_be_enough() {
         assert_eq!(of(&[There, There, There], 1), Ok(vec![1, 2, 3]));
-        assert_eq!(of(&[There, There], 0), Ok(vec![1, 2]), "it is enough by itself");
-        assert_eq!(of(&[], 0), Ok(vec![]), "nobody else has a copy");
+        assert_eq!(of(&[There, There], 0), Ok(vec![1, 2]), "the node's own copy is sufficient");
+        assert_eq!(of(&[], 0), Ok(vec![]), "no other node has a copy");
     }
 
     #[test]
@@ -74,7 +79,7 @@ mod tests {
         assert_eq!(of(&[There, Away, There], 1), Err(Some(2)));
         assert_eq!(of(&[There, Dead, There], 2), Ok(vec![1, 3]));
         assert_eq!(of(&[There, Dead, There], 3), Err(Some(2)));
-        assert_eq!(of(&[There], 2), Err(None), "there are no others");
+        assert_eq!(of(&[There], 2), Err(None), "there are no other candidates to wait for");
     }
 
     #[test]

@@ -1,20 +1,23 @@
-//! The planner: which nodes hold which partitions.
+//! The planner, which assigns partitions to nodes.
 //!
-//! Integers only and no order but that of uids, so every node that plans the same cluster gets the
-//! same table. The constraints (a partition never twice on one node, and at most so many copies in
-//! one zone) form a flow network from nodes over zones to partitions, as in Garage's and our own
-//! flow formulation. The fractional plan "every partition gives a node share/Q" meets them all, so
-//! any whole targets near the shares can be met exactly:
+//! The planner uses only integer arithmetic and orders nodes only by UID, so every node computes
+//! the same table for the same cluster. The constraints are that no node stores a partition twice
+//! and that no zone stores more than a given number of its replicas. They form a flow network from
+//! nodes through zones to partitions, as in Garage. The fractional plan in which every partition
+//! gives each node share/Q satisfies all constraints, so any integer targets near the shares can be
+//! met exactly. Planning has three steps:
 //!
-//! 1. *Shares*: what each node should hold, by weight, under the caps of nodes and zones.
-//! 2. *Targets*: whole numbers near the shares; a node already within a band keeps what it has.
-//! 3. *Return*, *fill*, *take*, *augment*: what was dropped is taken back where that costs nothing,
-//!    holes are filled, surplus is taken, and whatever those direct moves cannot reach is reached
-//!    along shortest augmenting paths.
+//! 1. *Shares*: compute what each node should store, by weight, subject to the node and zone caps.
+//! 2. *Targets*: round the shares to integers. A node whose load is within a tolerance band keeps
+//!    it.
+//! 3. *Return*, *fill*, *take*, *augment*: restore dropped replicas where that costs no move, fill
+//!    holes, take replicas from overloaded nodes, and resolve the remainder along shortest
+//!    augmenting paths.
 //!
-//! A replica on a node that did not hold the partition before is a move. Each step of 3 takes only
-//! paths as short as any there is (no move; one move; what is left, shortest first), so by the
-//! theory of successive shortest paths no table with these targets moves fewer replicas.
+//! A move is a replica on a node that did not store the partition before. Each phase of step 3 uses
+//! only shortest paths: first those with no move, then those with one move, then the rest in order
+//! of length. By the successive shortest path theorem, no table with these targets moves fewer
+//! replicas.
 
 mod flow;
 mod hashing;
@@ -31,54 +34,59 @@ use hashing::{mix, scramble};
 use share::{Zones, shares};
 use target::{Facts, Fill};
 
-/// A ring has at most 2^this partitions.
+/// The base-2 logarithm of the maximum number of partitions.
 pub const BITS_MAX: u32 = 20;
 
-/// Fewest replicas a node holds on average before the ring is cut finer. With 64 to 128 the shares
-/// round to within a few per cent, a lost node is rebuilt from and to most others, and there are
-/// few distinct sets of nodes whose common loss loses data.
+/// The minimum average number of replicas per node, below which partitions are split. With 64 to
+/// 128 replicas per node, shares round to within a few percent, a lost node is rebuilt from and to
+/// most other nodes, and there are few distinct sets of nodes whose simultaneous failure loses
+/// data.
 const REPLICAS_PER_NODE_MIN: u64 = 64;
 
-/// Random draws for a hole before all that is left to deal is looked through.
+/// The number of random draws for a hole before the pool is scanned sequentially.
 const DRAWS_MAX: usize = 16;
 
-/// Most of what is left to deal that is looked through for one hole; augmenting finds the rest.
+/// The maximum number of pool entries scanned for one hole. Augmenting paths fill any remaining
+/// holes.
 const DEAL_LOOK_MAX: usize = 4096;
 
-/// Why a table cannot be planned.
+/// The reason a partition table cannot be planned.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum PlanError {
-    /// A row of distinct nodes cannot be made.
-    #[error("N={n} needs {n} nodes, there are {members}")]
+    /// There are fewer nodes than the replication factor.
+    #[error("N={n} needs {n} nodes, but the cluster has {members}")]
     TooFewMembers { n: u8, members: usize },
-    /// A slot is 16 bits, one value of which means "none".
-    #[error("{members} nodes are above the {max} a table can name")]
+    /// There are more nodes than a table can address. A slot has 16 bits, and one value is reserved
+    /// for an empty entry.
+    #[error("too many nodes for a partition table: {members} exceeds the limit of {max}")]
     TooManyMembers { members: usize, max: usize },
-    /// N of zero.
-    #[error("N=0 would keep no copy")]
+    /// The replication factor is zero.
+    #[error("invalid N=0: at least one replica is required")]
     NoCopies,
-    /// Copies are in one zone at least.
-    #[error("spread=0 would keep copies in no zone")]
+    /// The zone spread is zero.
+    #[error("invalid spread=0: replicas must span at least one zone")]
     NoSpread,
-    /// A ring has 2 to 2^20 partitions.
-    #[error("2^{bits} partitions are not within 2^1 and 2^{BITS_MAX}")]
+    /// The number of partitions is not between 2 and 2^20.
+    #[error("invalid partition count 2^{bits}: must be between 2^1 and 2^{BITS_MAX}")]
     Bits { bits: u32 },
-    /// The previous table cuts the ring otherwise.
-    #[error("the previous table has {found} partitions, not {expected}")]
+    /// The previous table has a different number of partitions.
+    #[error("the previous partition table has {found} partitions, expected {expected}")]
     PreviousPartitions { found: usize, expected: usize },
 }
 
-/// Plans the table of `n` copies over 2^`bits` partitions; slots are positions in `members`, and
-/// the copies of a partition are in at least `spread` zones, or as many as there are.
+/// Plans a table with `n` replicas for each of 2^`bits` partitions. Slots are indexes into
+/// `members`. The replicas of a partition span at least `spread` zones, or all zones if there are
+/// fewer.
 ///
-/// `previous` is the table so far in the slots of `members` (see [`Table::relabelled`]); what it
-/// says is kept where fairness and zones allow. Its N may differ. Every target is met exactly, no
-/// partition is ever short, and no zone holds more copies of one than the spread allows: more only
-/// where the other zones are too small.
+/// `previous` is the current table, expressed in the slots of `members` (see
+/// [`Table::relabelled`]), and may have a different N. Its assignments are kept where balance and
+/// zones allow. Every target is met exactly and every partition has `n` replicas. No zone stores
+/// more replicas of a partition than the spread allows, unless the other zones are too small.
 ///
 /// # Errors
-/// When `n`, `bits`, `spread` or the number of members allow no table, or `previous` has other
-/// partitions.
+///
+/// Fails if `n`, `bits`, `spread` or the number of members is invalid, or if `previous` has a
+/// different number of partitions.
 pub fn plan(
     previous: Option<&Table>,
     members: &[Member],
@@ -92,12 +100,13 @@ pub fn plan(
     Ok(plan.finish())
 }
 
-/// The fair share of every member, in the order of `members`: weighted max-min fairness where no
-/// node holds a partition twice and no zone more copies of it than the spread allows. The shares sum
-/// to exactly n·2^`bits`.
+/// Returns the fair share of each member, in the order of `members`. The shares are weighted
+/// max-min fair, subject to no node storing a partition twice and no zone storing more of its
+/// replicas than the spread allows. They sum to exactly n·2^`bits`.
 ///
 /// # Errors
-/// As [`plan`].
+///
+/// Fails for the same reasons as [`plan`].
 pub fn fair_shares(
     members: &[Member],
     n: u8,
@@ -108,13 +117,14 @@ pub fn fair_shares(
     Ok(shares(&Zones::of(members, n, spread), members, n, bits))
 }
 
-/// What the zone rule costs: how much more the fullest node holds than its weight alone would
-/// give it, in millionths (1 000 000: no node more). Before `spread` is raised an operator should
-/// see this for the spread that is and the one that would be: a lone node in one more zone can
-/// come to hold a copy of everything.
+/// Returns the imbalance caused by the zone constraint: the highest ratio of a node's share to the
+/// share that its weight alone would give it, in parts per million. 1,000,000 means no imbalance.
+/// Operators should compare this for the current and the proposed `spread` before raising it,
+/// because a single node in an additional zone may have to store a replica of every partition.
 ///
 /// # Errors
-/// As [`plan`].
+///
+/// Fails for the same reasons as [`plan`].
 pub fn fullest_ppm(members: &[Member], n: u8, bits: u32, spread: u8) -> Result<u64, PlanError> {
     let shares = fair_shares(members, n, bits, spread)?;
     let weights = members.iter().map(|member| u64::from(member.weight)).sum();
@@ -124,9 +134,9 @@ pub fn fullest_ppm(members: &[Member], n: u8, bits: u32, spread: u8) -> Result<u
     Ok(over.max().unwrap_or_default())
 }
 
-/// How finely a ring now of 2^`bits` partitions should be cut for so many members: doubled until a
-/// node holds 64 replicas on average, up to [`BITS_MAX`], and never less than it is. `n` is the
-/// largest N in use.
+/// Returns the number of partition bits for a cluster of `members` nodes that currently has
+/// 2^`bits` partitions. The partition count is doubled until each node stores 64 replicas on
+/// average, up to [`BITS_MAX`], and is never reduced. `n` is the largest replication factor in use.
 pub fn bits_wanted(members: usize, n: u8, bits: u32) -> u32 {
     let enough = REPLICAS_PER_NODE_MIN * members as u64;
     let mut wanted = bits;
@@ -166,10 +176,10 @@ fn check(
     Ok(())
 }
 
-/// A table in the making. Loads and targets are replicas.
+/// A partition table under construction. Loads and targets are measured in replicas.
 struct Plan<'a> {
     members: &'a [Member],
-    /// What was before: a replica it has costs nothing.
+    /// The previous table. Keeping one of its replicas costs no move.
     previous: Option<&'a Table>,
     zones: Zones,
     n: usize,
@@ -177,14 +187,15 @@ struct Plan<'a> {
     fair: Vec<Share>,
     target: Vec<usize>,
     load: Vec<usize>,
-    /// Q rows of n places, each a slot or [`EMPTY`].
+    /// Q rows of n entries, each either a slot or [`EMPTY`].
     places: Vec<u16>,
-    /// Whether a replica of a member was dropped, so that it may be taken back.
+    /// Whether a member's replica was dropped and can therefore be restored without a move.
     dropped: bool,
 }
 
 impl<'a> Plan<'a> {
-    /// What `previous` leaves under the rules of now, and the targets to reach from there.
+    /// Keeps the assignments of `previous` that satisfy the current constraints, and computes the
+    /// targets.
     fn start(
         previous: Option<&'a Table>,
         members: &'a [Member],
@@ -214,11 +225,12 @@ impl<'a> Plan<'a> {
         plan
     }
 
-    /// Meets the targets with as few moves as can be.
+    /// Meets the targets with the minimum number of moves.
     fn solve(&mut self) {
         if self.dropped {
-            // Which replica of a crowded row was dropped was a guess: mended first, since paths
-            // without a move are no longer the shortest once a move was made beside them.
+            // The choice of which replica to drop from a crowded row was a heuristic. Correct it
+            // first, because paths with no move may no longer be the shortest once other moves have
+            // been made.
             flow::augment(self, 0);
         }
         self.fill_holes();
@@ -226,7 +238,7 @@ impl<'a> Plan<'a> {
         flow::augment(self, u32::MAX);
     }
 
-    /// Takes over the rows of `previous`, as far as they name members.
+    /// Copies the rows of `previous`, skipping slots that are not members.
     fn keep(&mut self, previous: &Table) {
         for partition in 0..self.q {
             let mut place = 0;
@@ -236,7 +248,7 @@ impl<'a> Plan<'a> {
                     continue;
                 }
                 if place == self.n {
-                    self.dropped = true; // N is smaller than it was.
+                    self.dropped = true; // N has been reduced.
                     break;
                 }
                 self.set(partition, place, Some(slot));
@@ -245,13 +257,14 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// Makes holes where a zone holds too many copies: the fullest of its nodes gives its copy up.
+    /// Drops replicas from zones that store too many replicas of a partition, starting with the
+    /// most loaded node.
     fn evict(&mut self) {
         for partition in 0..self.q {
             while let Some(zone) = self.crowded_zone(partition) {
                 let in_zone = self.slots(partition).filter(|&s| self.zones.of_node(s) == zone);
                 let fullest = in_zone.map(|slot| self.fill(slot)).max();
-                let slot = fullest.expect("a crowded zone has a copy").slot;
+                let slot = fullest.expect("a crowded zone should have a replica").slot;
                 self.set(partition, self.place_of(partition, slot), None);
                 self.dropped = true;
             }
@@ -268,8 +281,9 @@ impl<'a> Plan<'a> {
         zones.find(|&zone| self.copies_in(partition, zone) > self.zones.cap)
     }
 
-    /// Each hole draws a node that fits, with a chance proportional to what the nodes still lack.
-    /// So heavy nodes meet all others instead of each other in the first rows.
+    /// Fills each hole with a random eligible node, chosen with probability proportional to its
+    /// deficit. Heavily weighted nodes therefore share partitions with all other nodes, rather than
+    /// with each other in the first rows.
     fn fill_holes(&mut self) {
         let mut deal = self.shuffled_lacks();
         for partition in 0..self.q {
@@ -283,7 +297,7 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// Every lacking node, once for each replica it lacks, in an order of chance.
+    /// Returns a shuffled pool that contains each node once for every replica it lacks.
     fn shuffled_lacks(&self) -> Vec<u16> {
         let lacking = (0..self.members.len()).filter(|&slot| self.lacks(slot) > 0);
         let mut deal: Vec<u16> =
@@ -294,7 +308,8 @@ impl<'a> Plan<'a> {
         deal
     }
 
-    /// Takes a node for this place out of `deal`; none if none is found that fits.
+    /// Removes and returns a node from `pool` that fits this table entry, or `None` if none is
+    /// found.
     fn draw(&self, deal: &mut Vec<u16>, partition: usize, place: usize) -> Option<usize> {
         if deal.is_empty() {
             return None;
@@ -311,8 +326,8 @@ impl<'a> Plan<'a> {
         Some(usize::from(deal.swap_remove(found)))
     }
 
-    /// Nodes that still lack replicas take them from nodes above their target, in their own zone
-    /// first, so that zones keep what they have.
+    /// Moves replicas from nodes above their target to nodes below it. Donors in the same zone are
+    /// preferred, so that the load of each zone is preserved.
     fn take_surplus(&mut self) {
         let over = |slot: usize| self.load[slot].saturating_sub(self.target[slot]);
         let mut surplus: usize = (0..self.members.len()).map(over).sum();
@@ -342,12 +357,12 @@ impl<'a> Plan<'a> {
     fn finish(self) -> Table {
         for partition in 0..self.q {
             let row = self.row(partition);
-            assert!(!row.contains(&EMPTY), "no partition is short");
+            assert!(!row.contains(&EMPTY), "every partition must have N replicas");
             let twice = (1..row.len()).any(|place| row[..place].contains(&row[place]));
-            assert!(!twice, "no node holds a partition twice");
-            assert!(self.crowded_zone(partition).is_none(), "zones are kept apart");
+            assert!(!twice, "a node must not store a partition twice");
+            assert!(self.crowded_zone(partition).is_none(), "no zone may exceed its replica cap");
         }
-        assert_eq!(self.load, self.target, "every target is met");
+        assert_eq!(self.load, self.target, "every node's load must equal its target");
         Table::new(self.n as u8, self.places)
     }
 
@@ -355,7 +370,7 @@ impl<'a> Plan<'a> {
         &self.places[partition * self.n..][..self.n]
     }
 
-    /// The slots in a row, holes left out.
+    /// Returns the slots in a row, skipping holes.
     fn slots(&self, partition: usize) -> impl Iterator<Item = usize> {
         let row = self.row(partition).iter();
         row.filter(|&&slot| slot != EMPTY).map(|&slot| usize::from(slot))
@@ -365,14 +380,15 @@ impl<'a> Plan<'a> {
         self.row(partition).contains(&(slot as u16))
     }
 
-    /// Whether `slot` held `partition` before the plan, so that it moves nothing to hold it.
+    /// Returns whether `slot` stored `partition` in the previous table, in which case assigning it
+    /// costs no move.
     fn held_before(&self, partition: usize, slot: usize) -> bool {
         self.previous.is_some_and(|table| table.row(partition as u32).contains(&(slot as u16)))
     }
 
     fn place_of(&self, partition: usize, slot: usize) -> usize {
         let place = self.row(partition).iter().position(|&held| usize::from(held) == slot);
-        place.expect("asked only of a slot in the row")
+        place.expect("the slot should be in the row")
     }
 
     fn copies_in(&self, partition: usize, zone: usize) -> usize {
@@ -383,7 +399,7 @@ impl<'a> Plan<'a> {
         self.target[slot].saturating_sub(self.load[slot])
     }
 
-    /// Whether `slot` may enter the row, in the place of `leaving` if that is given.
+    /// Returns whether `slot` may be added to the row, replacing `leaving` if given.
     fn fits(&self, partition: usize, slot: usize, leaving: Option<usize>) -> bool {
         let zone = self.zones.of_node(slot);
         let makes_room = leaving.is_some_and(|leaving| self.zones.of_node(leaving) == zone);
@@ -402,8 +418,8 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// All partitions, in an order of the node's own: with one order for all, nodes would take
-    /// neighbouring partitions from the same donors.
+    /// Iterates over all partitions in an order specific to the node. With a common order, nodes
+    /// would take adjacent partitions from the same donors.
     fn probe(&self, slot: usize) -> impl Iterator<Item = usize> + use<> {
         let uid = self.members[slot].uid;
         let (start, step, q) = (mix(uid, 0) as usize, mix(uid, 1) as usize | 1, self.q);

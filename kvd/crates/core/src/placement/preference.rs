@@ -1,4 +1,4 @@
-//! The preference list of a key: the nodes that should hold it, then those that stand in.
+//! The preference list of a key: its primary replicas, followed by its fallbacks.
 
 use crate::id::{KeyspaceId, LayoutId, Uid};
 use crate::placement::history::{Config, History};
@@ -8,72 +8,76 @@ use proto_base::token::Token;
 /// A replica set, and the number of its members that must acknowledge a write.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WriteSet {
-    /// The replicas.
+    /// The replicas in the set.
     pub members: Vec<Uid>,
-    /// W.
+    /// The number of acknowledgements required, W.
     pub needed: u8,
 }
 
-/// Most fallbacks named. A write needs at most one for each of its N replicas, so 16 survive the
-/// loss of all 7 homes and 9 fallbacks; beyond that the write fails rather than ask its way through
-/// a cluster that is not there. It also bounds what a request allocates.
+/// The maximum number of fallbacks for a key. A write needs at most one fallback for each of its N
+/// replicas, so 16 tolerate the loss of all 7 primaries and 9 fallbacks. Beyond that, the write
+/// fails instead of trying every node of a mostly unavailable cluster. The limit also bounds the
+/// memory that a request allocates.
 pub const FALLBACKS_MAX: usize = 16;
 
-/// Whom to ask for a key, in order.
+/// The nodes responsible for a key, in order of preference.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Preference {
-    /// The replicas. The first coordinates, as long as it is up.
+    /// The primary replicas. The first one coordinates writes while it is up.
     pub homes: Vec<Uid>,
-    /// Who takes a write in place of a home that is down; at most [`FALLBACKS_MAX`].
+    /// The nodes that accept writes for primaries that are down; at most [`FALLBACKS_MAX`].
     pub fallbacks: Vec<Uid>,
 }
 
-/// The preference list of `token` in keyspaces of `n` copies, `n` being that of a keyspace of
-/// `layout`.
+/// Returns the preference list of `token` for replication factor `n`, which a keyspace of `layout`
+/// must use.
 ///
-/// Fallbacks are the members that are no home, in the order met walking the next rows, as Dynamo
-/// walks the ring (SOSP'07, section 4.6); neighbouring partitions meet others first, so the hints
-/// of a node that is down spread over many. Members that hold nothing come last, in order of uid.
+/// Fallbacks are the non-primary members in the order in which they appear in the following rows,
+/// as when Dynamo walks the ring (SOSP '07, section 4.6). Adjacent partitions get different orders,
+/// so the hints for a failed node are spread over many nodes. Members that store no partitions come
+/// last, ordered by UID.
 pub fn preference(layout: &Layout, n: u8, token: Token) -> Preference {
     let homes = home_slots(layout, n, token);
     let fallbacks = fallbacks(layout, n, layout.partition_of(token), &homes);
     Preference { homes: uids(layout, &homes), fallbacks: uids(layout, &fallbacks) }
 }
 
-/// The homes of [`preference`] alone: all that a request needs while they are up.
+/// Returns only the primaries from [`preference_list`]. A request needs nothing else while they are
+/// up.
 ///
-/// They are the row of the token's partition, turned by bits of the token that do not choose the
-/// partition. So the keys of a partition are coordinated by all its nodes alike, without a role
-/// that a table would have to store and a planner to balance.
+/// The primaries are the row of the token's partition, rotated by token bits that do not select the
+/// partition. All replicas of a partition therefore coordinate an equal share of its keys, without
+/// a role that the table would have to store and the planner would have to balance.
 pub fn homes(layout: &Layout, n: u8, token: Token) -> Vec<Uid> {
     uids(layout, &home_slots(layout, n, token))
 }
 
-/// Who has a part in the requests for a key, as long as copies move or not.
+/// The replica sets that serve a key's requests, both during rebalancing and outside it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Parties {
-    /// The layout whose replicas are read.
+    /// The origin layout of the config that reads use.
     pub under: LayoutId,
-    /// Those replicas, the first in turn first, without whoever is not read there any more.
+    /// The replicas to read from, in preference order, excluding those that are lost or have closed
+    /// the config.
     pub read: Vec<Uid>,
-    /// Of them, those that still have to get what was written before they were chosen.
+    /// The replicas in `read` that have not yet received the writes made under earlier configs.
     pub lacking: Vec<Uid>,
-    /// How many of them a read waits for.
+    /// The number of responses that a read waits for.
     pub r: u8,
-    /// How many of them hold what was acknowledged.
+    /// The number of acknowledgements that a write needs in the set that is read.
     pub w: u8,
-    /// Every set of replicas that a write has to be in: those that are read come first.
+    /// Every replica set that a write must reach, starting with the set that is read.
     pub write: Vec<WriteSet>,
-    /// The layouts that began these sets; none while nothing moves.
+    /// The origin layouts of the sets in `write`; empty if no transition is in progress.
     pub sets: Vec<LayoutId>,
-    /// All replicas of any set, those that are read first.
+    /// The replicas of all sets, starting with those of the set that is read.
     pub homes: Vec<Uid>,
 }
 
 impl Parties {
-    /// Whom a strict read asks that waits for `needed` answers. One that still has to get what was
-    /// written before may answer, as long as one that has it must do so too. A request with an R of
-    /// its own may wait for so few that none need: then those alone are asked that have it.
+    /// Returns the replicas that a strict read may query if it waits for `needed` responses. An
+    /// unsynced replica may respond as long as every quorum also includes a synced one. If a
+    /// request's own R is too small to guarantee that, only synced replicas are queried.
     pub fn readers(&self, needed: u8) -> Vec<Uid> {
         let (needed, lacking) = (usize::from(needed), self.lacking.len());
         let all_may = needed > lacking || needed + lacking > self.read.len();
@@ -82,11 +86,11 @@ impl Parties {
     }
 }
 
-/// Who has a part in the requests for a key; `None`: no layout has the keyspace. `w`: how many
-/// acknowledgements a write waits for, if not as many as its keyspace says.
+/// Returns the replica sets for a key, or `None` if no active layout has the keyspace. `w`
+/// overrides the keyspace's write quorum.
 ///
-/// A read goes to the newest config that is readable and has enough replicas left that answer
-/// under it: an older one is about to be closed.
+/// Reads use the newest readable config that has enough replicas still serving it, because older
+/// configs are about to be closed.
 pub fn parties(
     history: &History,
     keyspace: KeyspaceId,
@@ -120,9 +124,9 @@ pub fn parties(
     Some(Parties { under: read.origin, read: order, lacking, r, w, write, sets, homes })
 }
 
-/// Who takes a write in place of these homes, in order; at most [`FALLBACKS_MAX`], and nobody if the
-/// layout has no such keyspace. As many copies as it has *there* say who: a request may have begun
-/// when it had more or fewer.
+/// Returns up to [`FALLBACKS_MAX`] fallbacks for these primaries, in order. The list is empty if
+/// the layout does not have the keyspace. The table is chosen by the keyspace's N in `layout`,
+/// which may differ from its N when the request started.
 pub fn stand_ins(layout: &Layout, keyspace: KeyspaceId, token: Token, homes: &[Uid]) -> Vec<Uid> {
     let Some(n) = layout.keyspace_by_id(keyspace).map(|keyspace| keyspace.n) else {
         return Vec::new();
@@ -149,7 +153,7 @@ fn fallbacks(layout: &Layout, n: u8, partition: u32, homes: &[u16]) -> Vec<u16> 
     let rest = 0..layout.members().len() as u16;
     let mut found = Vec::with_capacity(wanted);
     for slot in walked.chain(rest) {
-        // Checked first: where every member is a home, nothing is walked.
+        // Check this first, so that no rows are scanned if every member is a primary.
         if found.len() == wanted {
             break;
         }
@@ -191,7 +195,8 @@ mod tests {
         for (member, copies) in layout.members().iter().zip(layout.copies(3)) {
             let expected = keys * u64::from(copies) / replicas;
             let off = first[&member.uid].abs_diff(expected);
-            // Keys are chance too: they alone move the lightest by a percent or two.
+            // Random variation in the keys alone shifts the lightest node's count by one or two
+            // percent.
             assert!(off * 100 <= expected * 5, "{}: {off} of {expected}", member.name);
         }
     }
@@ -211,7 +216,7 @@ mod tests {
         let before = layout(&[1; 8], 1);
         let default = before.keyspace(DEFAULT_KEYSPACE).unwrap().clone();
         let (id, token) = (default.id(), Token::of(b"k"));
-        // A write set out when there were three copies, and has learned that there are five.
+        // A write started when N was 3, and its coordinator has since learned that N is 5.
         let change = Change::SetKeyspace(Keyspace { n: 5, r: 3, w: 3, ..default });
         let after = before.changed(&[change], Vec::new(), None).unwrap();
         assert!(!after.tables().contains_key(&3));
@@ -221,7 +226,7 @@ mod tests {
         assert_eq!(others.len(), 8 - homes.len());
         assert!(others.iter().all(|uid| !homes.contains(uid)));
         let gone = history.head().changed(&[Change::DropKeyspace(id)], Vec::new(), None);
-        assert!(gone.is_err(), "the default stays");
+        assert!(gone.is_err(), "the default keyspace should not be droppable");
         assert_eq!(stand_ins(history.head(), KeyspaceId(7), token, &homes), []);
     }
 
@@ -239,10 +244,11 @@ mod tests {
             homes: uids(&[1, 2, 3]),
         };
         assert_eq!(parties(&[]).readers(1), uids(&[1, 2, 3]));
-        // Two are level, and flipped the set: two of any three meet one of them.
+        // Two replicas are synced and made the set readable, so any two of the three include one of
+        // them.
         assert_eq!(parties(&[2]).readers(2), uids(&[1, 2, 3]));
         assert_eq!(parties(&[2]).readers(1), uids(&[1, 3]));
-        assert_eq!(parties(&[1, 2]).readers(2), uids(&[1, 2, 3]), "so many are not there");
+        assert_eq!(parties(&[1, 2]).readers(2), uids(&[1, 2, 3]), "too few replicas are synced to exclude the others");
     }
 
     #[test]

@@ -1,56 +1,58 @@
-//! Which nodes hold which partitions.
+//! The partition table, which assigns each partition to its replicas.
 
 use crate::id::Uid;
 use crate::placement::member::Member;
 use std::collections::BTreeMap;
 
-/// A place in a row that no node fills. Only while planning, and in what [`Table::relabelled`]
-/// gives the planner as the previous table.
+/// The value of a table entry that no node fills. It appears only during planning and in the output
+/// of [`Table::relabelled`], which the planner uses as the previous table.
 pub const EMPTY: u16 = u16::MAX;
 
-/// Which nodes hold each partition, for one N. Nodes are named by slot: their position among the
-/// members in order of uid.
+/// The replicas of each partition for one replication factor. Nodes are identified by slot, which
+/// is their index in the member list ordered by UID.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Table {
     n: u8,
-    /// Row by row, `n` to a row.
+    /// The rows, stored consecutively with `n` entries each.
     slots: Vec<u16>,
 }
 
 impl Table {
     pub fn new(n: u8, slots: Vec<u16>) -> Self {
-        assert!(n > 0 && slots.len().is_multiple_of(usize::from(n)), "a table is whole rows");
+        assert!(n > 0 && slots.len().is_multiple_of(usize::from(n)), "the number of entries must be a multiple of a nonzero N");
         Self { n, slots }
     }
 
-    /// Copies of each partition.
+    /// Returns the replication factor.
     pub fn n(&self) -> u8 {
         self.n
     }
 
-    /// Number of rows.
+    /// Returns the number of partitions.
     pub fn partitions(&self) -> usize {
         self.slots.len() / usize::from(self.n)
     }
 
-    /// Every row after the other.
+    /// Returns all rows, concatenated.
     pub(crate) fn slots(&self) -> &[u16] {
         &self.slots
     }
 
-    /// The slots that hold `partition`.
+    /// Returns the slots of the replicas of `partition`.
     pub fn row(&self, partition: u32) -> &[u16] {
         let n = usize::from(self.n);
         &self.slots[partition as usize * n..][..n]
     }
 
-    /// This table in the slots of `to`, for planning after a change of members; replicas of nodes
-    /// that left become [`EMPTY`]. Both slices are in order of uid.
+    /// Translates this table from the slots of `from` to the slots of `to`, for planning after a
+    /// membership change. Replicas on nodes that left become [`EMPTY`]. Both slices must be ordered
+    /// by UID.
     pub fn relabelled(&self, from: &[Member], to: &[Member]) -> Self {
         self.with_places(from, to, &BTreeMap::new())
     }
 
-    /// The same, where nodes that left have others take their `places`.
+    /// Works like [`Table::relabelled`], but gives the replicas of each replaced node to its
+    /// successor in `replacements`.
     pub(crate) fn with_places(
         &self,
         from: &[Member],
@@ -63,14 +65,14 @@ impl Table {
             .map(|uid| to.binary_search_by_key(uid, |other| other.uid))
             .map(|found| found.map_or(EMPTY, |slot| slot as u16))
             .collect();
-        // A place may be empty already: its node was lost.
+        // An entry may already be empty because its node was lost.
         let place = |slot: &u16| moved.get(usize::from(*slot)).copied().unwrap_or(EMPTY);
         let slots = self.slots.iter().map(place).collect();
         Self { n: self.n, slots }
     }
 
-    /// The same copies on a ring of 2^`bits` partitions, or more if it has more: a partition is cut
-    /// into halves that have its row.
+    /// Returns the table with at least 2^`bits` partitions. Each split partition passes its row on
+    /// to both halves, so no replica moves.
     pub fn doubled_to(&self, bits: u32) -> Self {
         let (n, mut slots) = (usize::from(self.n), self.slots.clone());
         while slots.len() < n << bits {

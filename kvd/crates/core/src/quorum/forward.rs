@@ -43,12 +43,12 @@ pub struct Attempts {
 }
 
 impl Attempts {
-    /// The state before the first attempt.
+    /// Creates the state before the first attempt.
     pub fn new(policy: Policy) -> Self {
         Self { policy, is_in_doubt: false }
     }
 
-    /// The timeout of the next attempt, or `None` if another attempt is not safe.
+    /// Returns the timeout of the next attempt, or `None` if another attempt is not safe.
     pub fn next_timeout(self, remaining: Duration) -> Option<Duration> {
         match self.policy {
             Policy::AtMostOnce => (!self.is_in_doubt).then(|| remaining * 7 / 8),
@@ -70,8 +70,8 @@ impl Attempts {
         is_final
     }
 
-    /// Whether an abandoned attempt may still be applied. If so, any later failure of the write has
-    /// the outcome `unknown`.
+    /// Returns whether an abandoned attempt may still be applied. If so, any later failure of the
+    /// write has the outcome `unknown`.
     pub fn is_in_doubt(self) -> bool {
         self.is_in_doubt
     }

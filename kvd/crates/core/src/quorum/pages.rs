@@ -1,5 +1,6 @@
-//! The pages that several replicas have of one part of a keyspace. Most copies are equal, so one replica sends the
-//! values and the others what they have beside them.
+//! Collects the scan pages that several replicas return for one range of a keyspace. Because most
+//! copies are identical, one replica sends the values and the others send only outlines, which are
+//! objects without their values.
 
 use super::scan::{Order, Page};
 use crate::id::{KeyspaceId, Uid};
@@ -7,17 +8,17 @@ use crate::key::token;
 use crate::version::object::{Object, Outline};
 use bytes::Bytes;
 
-/// A copy in a page.
+/// One replica's copy of a key in a scan page.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Copied {
-    /// All of it.
+    /// The complete object, including its values.
     Whole(Object),
-    /// All but the values.
+    /// The object without its values.
     Outline(Outline),
 }
 
 impl Copied {
-    /// Whether something of it is damaged.
+    /// Returns whether the copy is partial because of corruption.
     pub fn is_partial(&self) -> bool {
         matches!(self, Self::Whole(object) if object.is_partial())
     }
@@ -30,7 +31,7 @@ impl From<Page> for Page<Copied> {
     }
 }
 
-/// What has come so far.
+/// The scan pages received so far.
 #[derive(Debug)]
 pub struct Pages {
     keyspace: KeyspaceId,
@@ -40,12 +41,12 @@ pub struct Pages {
 }
 
 impl Pages {
-    /// None yet, of a walk in this order.
+    /// Creates an empty collector for a scan in the given order.
     pub fn new(keyspace: KeyspaceId, order: Order) -> Self {
         Self { keyspace, order, whole: Vec::new(), outlined: Vec::new() }
     }
 
-    /// Takes that of a replica.
+    /// Adds the page received from a replica.
     pub fn take(&mut self, from: Uid, page: Page<Copied>) {
         if page.entries.iter().any(|(_, copy)| matches!(copy, Copied::Outline(_))) {
             return self.outlined.push((from, page));
@@ -58,14 +59,15 @@ impl Pages {
         self.whole.push(Page { entries, through: page.through });
     }
 
-    /// Nothing more is under way: puts the values into the pages that came without. Returns who has others, or has
-    /// to send them since nobody did: these are to be asked again.
+    /// Fills in the values of pages that arrived without them. Call this when no requests are in
+    /// flight. Returns the replicas that must be asked again for values, because their copies
+    /// differ or no replica has sent values.
     pub fn fill(&mut self) -> Vec<Uid> {
         let mut again = Vec::new();
         for (from, page) in std::mem::take(&mut self.outlined) {
             match self.whole.iter().find_map(|whole| self.filled(&page, whole)) {
                 Some(page) => self.whole.push(page),
-                // With the values of one the others may do.
+                // Ask only one replica for values, since they may be sufficient for the others.
                 None if self.whole.is_empty() && !again.is_empty() => {
                     self.outlined.push((from, page));
                 }
@@ -75,7 +77,8 @@ impl Pages {
         again
     }
 
-    /// A page with the values of `whole`, as far as that goes; `None`: it has others.
+    /// Fills `page` with the values of `full`, up to the end of the shorter page. Returns `None` if
+    /// the page needs values that `full` lacks.
     fn filled(&self, page: &Page<Copied>, whole: &Page) -> Option<Page> {
         let through = [&page.through, &whole.through].into_iter().flatten().cloned();
         let through = through.reduce(|one, other| self.order.nearer(one, other));
@@ -84,7 +87,7 @@ impl Pages {
             through.as_ref().is_none_or(|end| self.order.reaches(end, &place))
         };
         let reached = page.entries.partition_point(is_reached);
-        let mut values = whole.entries.iter(); // in the same order
+        let mut values = whole.entries.iter(); // both pages are in the same order
         let mut entries = Vec::with_capacity(reached);
         for (key, copy) in &page.entries[..reached] {
             let object = match copy {
@@ -98,7 +101,7 @@ impl Pages {
         Some(Page { entries, through })
     }
 
-    /// All of them.
+    /// Returns all pages that have their values.
     pub fn into_whole(self) -> Vec<Page> {
         self.whole
     }
@@ -125,7 +128,7 @@ mod tests {
         Object::from_parts(Clock::of_dots([dot]), [(dot, record)])
     }
 
-    /// What a replica sends of these, up to a number of keys.
+    /// Returns the page that a replica with these copies sends, limited to `limit` keys.
     fn page(copies: &BTreeMap<u8, u64>, limit: usize, outlined: bool) -> Page<Copied> {
         let key = |number: &u8| Bytes::from(vec![*number]);
         let mut entries: Vec<_> =
@@ -136,7 +139,7 @@ mod tests {
         let copied =
             |(number, (key, object)): (usize, (Bytes, Object))| match outlined && number % 4 > 0 {
                 true => (key, Copied::Outline(Outline::of(&object))),
-                false => (key, Copied::Whole(object)), // a small one
+                false => (key, Copied::Whole(object)), // a small object is sent in full
             };
         Page { entries: entries.into_iter().enumerate().map(copied).collect(), through }
     }
@@ -165,7 +168,7 @@ mod tests {
                 if again.is_empty() {
                     break;
                 }
-                prop_assert!(round < replicas.len(), "somebody is asked for ever");
+                prop_assert!(round < replicas.len(), "replicas are asked again without end");
                 again.into_iter().for_each(|uid| pages.take(uid, sent(uid.0, false)));
             }
             let [found, expected] = [pages, whole].map(|pages| {

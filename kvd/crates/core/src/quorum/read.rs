@@ -1,20 +1,25 @@
-//! One get, as a machine: it is fed replies and says whom to ask, whom to repair, and when to
-//! answer. It knows no clock and sends nothing (after basho's `riak_kv_get_core`).
+//! The state machine of one get. It consumes replica responses and decides which replicas to query,
+//! which to repair, and when to respond. It has no clock and performs no I/O. The design follows
+//! Basho's `riak_kv_get_core`.
 //!
-//! It asks R replicas, one more for each that fails and for each hedge, joins what they hold, and
-//! answers at R. Replicas found behind are sent the join. With blocking repair (strict keyspaces)
-//! the join is on a write quorum before the answer goes out, so that what one completed get
-//! returned no later one misses (the second phase of Attiya, Bar-Noy and Dolev, 1995). That holds
-//! where R is more than half of N: copies that agree are not written back, and of a write under way
-//! a get of fewer replicas may see what the next, which asks others, does not.
+//! The machine queries R replicas, plus one more for each failure and each hedge. It merges their
+//! copies and responds once R have replied. Stale replicas are sent the merged object.
 //!
-//! A replica whose copy is damaged heals it before it answers (see [`crate::repair::heal`]), and then
-//! counts as any other: so a get that needs every replica waits for that, and does not fail for good.
-//! If it cannot be healed the replica says so, and is one that failed. What it is sent then leaves a
-//! partial copy, which has no vote either.
+//! With blocking repair, which strict keyspaces use, the merged object is stored on a write quorum
+//! before the response, so that no later get misses what a completed get returned. This is the
+//! second phase of Attiya, Bar-Noy and Dolev (1995). The guarantee requires R > N/2. Copies that
+//! agree are not written back, so with a smaller R one get may see an in-flight write that the next
+//! get, on other replicas, does not.
 //!
-//! While copies move, a key has several sets of replicas. A get reads one; what a strict get returns
-//! has to be on a write quorum of every other first, or a later one that reads there might miss it.
+//! A replica with a corrupt copy rebuilds it before responding (see [`crate::repair::heal`]) and
+//! then counts like any other. A get that needs every replica therefore waits for the rebuild
+//! instead of failing permanently. If the copy cannot be rebuilt, the replica reports that and
+//! counts as failed. The repair that it is then sent leaves a partial copy, which does not count
+//! toward read quorums either.
+//!
+//! During rebalancing, a key has several replica sets, and a get reads from one of them. The result
+//! of a strict get must first be stored on a write quorum of every other set, because a later get
+//! that reads from one of those could otherwise miss it.
 
 use crate::id::Uid;
 use crate::placement::preference::WriteSet;
@@ -23,49 +28,50 @@ use crate::small_map::SmallMap;
 use crate::version::object::Object;
 use std::collections::BTreeSet;
 
-/// What a get sets out with.
+/// The parameters of a get.
 #[derive(Clone, Debug)]
 pub struct ReadSpec {
-    /// N and R.
+    /// The replication factor N and the read quorum R.
     pub quorum: Quorum,
-    /// The key's replicas in the order they are to be asked.
+    /// The key's replicas, in the order in which to query them.
     pub order: Vec<Uid>,
-    /// Nodes that may keep hints for them, asked after them (none in a strict keyspace). One that
-    /// keeps nothing of the key makes up the number, but is no proof that the key is absent.
+    /// The nodes that may hold hints for the replicas, which are queried last; empty in a strict
+    /// keyspace. A fallback without data for the key counts toward R, but does not prove that the
+    /// key is absent.
     pub fallbacks: Vec<Uid>,
-    /// With blocking repair: how many replicas must hold the join before the answer. `None`:
-    /// repair goes on behind the answer.
+    /// For blocking repair, the number of replicas that must store the merged object before the
+    /// response. `None` means that repair runs in the background.
     pub repair_first: Option<u8>,
-    /// With blocking repair: other sets of replicas that count, and how many of each have to hold
-    /// what is answered.
+    /// For blocking repair, the other active replica sets, each of which must store the result on a
+    /// write quorum.
     pub also: Vec<WriteSet>,
 }
 
-/// What the caller is to do next. `Answer` or `Fail` comes exactly once.
+/// An action for the caller to perform. A read emits `Respond` or `Fail` exactly once.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ReadStep {
-    /// Ask this replica for its copy.
+    /// Request this replica's copy.
     Ask(Uid),
-    /// Send this replica the join.
+    /// Send the merged object to this replica.
     Repair(Uid),
-    /// Answer the client with the join.
+    /// Respond to the client with the merged object.
     Answer,
-    /// Tell the client that R cannot be met.
+    /// Report to the client that the read quorum cannot be met.
     Fail,
 }
 
-/// Why a copy counts for nothing.
+/// The reason a replica's copy does not count toward the read quorum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum NoVote {
-    /// It is damaged, and no other node has anything of the key.
+    /// The copy is corrupt, and no other node has any data for the key.
     Lost,
-    /// It was damaged, and too few others answered to heal it.
+    /// The copy is corrupt, and too few other replicas responded to rebuild it.
     Damaged,
-    /// Its node lost data, and is not level with its replicas yet.
+    /// The replica's node lost data and is not in sync yet.
     LostData,
 }
 
-/// One get under way.
+/// The state of one in-flight get.
 #[derive(Debug)]
 pub struct Read {
     spec: ReadSpec,
@@ -73,14 +79,15 @@ pub struct Read {
     waiting: BTreeSet<Uid>,
     copies: SmallMap<Uid, Object>,
     failed: BTreeSet<Uid>,
-    /// Of those whose copy came, homes that have no vote.
+    /// The primaries that sent a copy but do not count toward read quorums.
     voteless: BTreeSet<Uid>,
-    /// Of those that failed, replicas whose copy is damaged: to be sent the join.
+    /// The replicas that failed because their copies are corrupt. They are sent the merged object.
     damaged: BTreeSet<Uid>,
     joined: Object,
     repairing: BTreeSet<Uid>,
     repaired: BTreeSet<Uid>,
-    /// Sets that must hold the join before the answer, once it is known.
+    /// The sets that must store the merged object before the response. This is filled in when the
+    /// read quorum is met.
     must_hold: Vec<WriteSet>,
     phase: Phase,
 }
@@ -93,12 +100,12 @@ enum Phase {
 }
 
 impl Read {
-    /// Begins: asks the first R replicas.
+    /// Starts a get by querying the first R replicas.
     pub fn start(spec: ReadSpec) -> (Self, Vec<ReadStep>) {
-        assert!(spec.order.len() >= usize::from(spec.quorum.needed), "R is at most N");
+        assert!(spec.order.len() >= usize::from(spec.quorum.needed), "R must not exceed the number of replicas");
         assert!(
             spec.fallbacks.is_empty() || spec.repair_first.is_none(),
-            "a strict get counts homes alone"
+            "a strict get must not use fallbacks"
         );
         let mut read = Self {
             next: 0,
@@ -118,8 +125,9 @@ impl Read {
         (read, steps)
     }
 
-    /// A replica's copy came, and whether it votes: whether it is all that the replica should hold. Says
-    /// why it counts for nothing, if it does not.
+    /// Processes a replica's copy. `is_eligible` is whether the copy is known to be complete and so
+    /// counts toward the read quorum. Returns the next steps and, if the copy does not count, the
+    /// reason.
     pub fn hear(
         &mut self,
         from: Uid,
@@ -133,18 +141,18 @@ impl Read {
             return (self.damaged(from), Some(NoVote::Lost));
         }
         let why = if copy.is_partial() { NoVote::Damaged } else { NoVote::LostData };
-        // In a sloppy keyspace it counts as a fallback's.
+        // In a sloppy keyspace, the copy counts like a fallback's.
         let why = self.spec.repair_first.map(|_| why);
         (self.reply_without_vote(from, copy), why)
     }
 
-    /// A replica's copy came. An absent key is an empty object.
+    /// Processes a copy that counts toward the read quorum. An absent key is an empty object.
     pub fn reply(&mut self, from: Uid, copy: Object) -> Vec<ReadStep> {
         if !self.waiting.remove(&from) {
             return Vec::new();
         }
-        // While the join is being brought to a write quorum it must not grow: what is answered has
-        // to be what those replicas were sent.
+        // The merged object must not change during blocking repair, because the response must equal
+        // what the replicas were sent.
         if self.phase != Phase::RepairingFirst {
             self.joined.merge(&copy);
         }
@@ -153,7 +161,7 @@ impl Read {
             Phase::Asking if self.is_met() => self.quorum_met(),
             Phase::Over => self.repair_behind(),
             Phase::RepairingFirst => self.repair_until_quorum(),
-            // None that can tell made up the number, and none has anything.
+            // R nodes responded, but none has the key and none can prove its absence.
             Phase::Asking if self.waiting.is_empty() && self.is_number_there() => {
                 match self.ask_next() {
                     none if none.is_empty() => self.end(ReadStep::Fail),
@@ -164,9 +172,9 @@ impl Read {
         }
     }
 
-    /// The copy of a replica that has no vote came: it lost data, and what it holds is right but
-    /// may not be all. In a strict keyspace it counts for nothing. In a sloppy one it counts as a
-    /// fallback's: it is no proof that the key is absent.
+    /// Processes a copy from a replica that lost data, whose contents are valid but may be
+    /// incomplete. In a strict keyspace, the copy does not count. In a sloppy keyspace, it counts
+    /// like a fallback's copy and does not prove that the key is absent.
     pub fn reply_without_vote(&mut self, from: Uid, copy: Object) -> Vec<ReadStep> {
         if self.waiting.contains(&from) {
             self.voteless.insert(from);
@@ -177,12 +185,12 @@ impl Read {
         }
     }
 
-    /// A replica did not answer, or said that it cannot.
+    /// Records that a replica did not respond or returned an error.
     pub fn fail(&mut self, from: Uid) -> Vec<ReadStep> {
         if !self.waiting.remove(&from) {
             return Vec::new();
         }
-        // One without a vote can still be sent the join.
+        // A replica that is only ineligible for reads can still be sent the merged object.
         if !self.voteless.contains(&from) {
             self.failed.insert(from);
         }
@@ -199,8 +207,9 @@ impl Read {
         }
     }
 
-    /// A replica's copy is damaged, and could not be healed. It has no vote: taken for an absent key
-    /// it could outvote a value. It is sent the join once there is one.
+    /// Records that a replica's copy is corrupt and could not be rebuilt. The copy does not count,
+    /// because treating it as an absent key could hide a value. The replica is sent the merged
+    /// object once there is one.
     pub fn damaged(&mut self, from: Uid) -> Vec<ReadStep> {
         if !self.waiting.contains(&from) {
             return Vec::new();
@@ -213,7 +222,7 @@ impl Read {
         steps
     }
 
-    /// Those asked, or being repaired, take long: turns to one more.
+    /// Queries or repairs one more replica because the outstanding requests are slow.
     pub fn hedge(&mut self) -> Vec<ReadStep> {
         match self.phase {
             Phase::Asking if self.next < self.spec.order.len() => self.ask_next(),
@@ -227,7 +236,7 @@ impl Read {
         }
     }
 
-    /// A replica has the join on disk, or could not take it.
+    /// Records the result of a repair. `stored` is whether the replica persisted the merged object.
     pub fn repair_ended(&mut self, on: Uid, stored: bool) -> Vec<ReadStep> {
         self.repairing.remove(&on);
         if stored {
@@ -244,42 +253,43 @@ impl Read {
         self.repair_until_quorum()
     }
 
-    /// The deadline passed.
+    /// Fails the get because its deadline has passed, unless it has already finished.
     pub fn expire(&mut self) -> Vec<ReadStep> {
         self.end(ReadStep::Fail)
     }
 
-    /// The join of every copy that came.
+    /// Returns the merge of all copies received.
     pub fn joined(&self) -> &Object {
         &self.joined
     }
 
-    /// The copies that came, each as its replica sent it (or, once repaired, the join).
+    /// Returns each replica's copy as received, or the merged object if a blocking repair has
+    /// replaced it.
     pub fn copies(&self) -> &SmallMap<Uid, Object> {
         &self.copies
     }
 
-    /// Replicas that were sent the join and stored it.
+    /// Returns the replicas that stored the merged object after a repair.
     pub fn repaired(&self) -> &BTreeSet<Uid> {
         &self.repaired
     }
 
-    /// Replicas that were asked and have not answered.
+    /// Returns the replicas that were queried and have not responded.
     pub fn waiting(&self) -> &BTreeSet<Uid> {
         &self.waiting
     }
 
-    /// Replicas that hold the join.
+    /// Returns the replicas whose copies match the merged object.
     pub fn holding(&self) -> impl Iterator<Item = Uid> {
         self.copies.iter().filter(|(_, copy)| copy.agrees_with(&self.joined)).map(|(uid, _)| *uid)
     }
 
-    /// Replicas being sent the join.
+    /// Returns the replicas with a repair in flight.
     pub fn repairing(&self) -> &BTreeSet<Uid> {
         &self.repairing
     }
 
-    /// Whether nothing more can come of it: answered, and no reply or repair outstanding.
+    /// Returns whether the get has finished and has no outstanding responses or repairs.
     pub fn is_over(&self) -> bool {
         self.phase == Phase::Over && self.waiting.is_empty() && self.repairing.is_empty()
     }
@@ -322,7 +332,7 @@ impl Read {
         steps
     }
 
-    /// The number of replicas that sent a complete copy. Fallbacks do not count.
+    /// Returns the number of replicas that sent a complete copy. Fallbacks do not count.
     pub fn voters(&self) -> usize {
         let votes = |uid: &&Uid| self.spec.order.contains(uid) && !self.voteless.contains(uid);
         self.copies.keys().filter(votes).count()
@@ -332,12 +342,13 @@ impl Read {
         self.copies.len() >= usize::from(self.spec.quorum.needed)
     }
 
-    /// R answered, and if nobody has the key, a home that votes is among those who say so.
+    /// Returns whether R nodes have responded and, if none has the key, at least one of them is a
+    /// primary that counts toward read quorums.
     fn is_met(&self) -> bool {
         self.is_number_there() && (!self.joined.clock().is_empty() || self.voters() > 0)
     }
 
-    /// Homes whose copy lacks something of the join.
+    /// Returns the primaries whose copies differ from the merged object.
     fn behind(&self) -> impl Iterator<Item = Uid> {
         let behind = self.copies.iter().filter(|(_, copy)| !copy.agrees_with(&self.joined));
         behind.map(|(uid, _)| *uid).filter(|uid| self.spec.order.contains(uid))
@@ -351,8 +362,8 @@ impl Read {
         behind.into_iter().map(ReadStep::Repair).collect()
     }
 
-    /// Brings the join to a write quorum of each set: first those found behind, then, as far as
-    /// needed, those not asked yet.
+    /// Repairs replicas until a write quorum of each set stores the merged object. Stale replicas
+    /// are repaired first, followed by as many unqueried replicas as needed.
     fn repair_until_quorum(&mut self) -> Vec<ReadStep> {
         let mut steps = self.repair_behind();
         let (mut met, mut possible) = (true, true);
@@ -377,7 +388,8 @@ impl Read {
         steps
     }
 
-    /// Sends the join to as many of these replicas that neither hold it nor are being sent it.
+    /// Sends the merged object to up to `count` replicas in `among` that have not responded, have
+    /// not failed and are not being repaired.
     fn repair_idle(&mut self, count: usize, among: &[Uid]) -> Vec<ReadStep> {
         let busy = |uid: &Uid| {
             self.copies.contains_key(uid)
@@ -416,7 +428,7 @@ mod tests {
         })
     }
 
-    /// An object of the writes 1..=`writes`, each by its own actor, all siblings.
+    /// Returns an object with the writes 1..=`writes` as siblings, each from a different actor.
     fn copy(writes: u64) -> Object {
         let mut object = Object::default();
         for write in 1..=writes {
@@ -461,19 +473,20 @@ mod tests {
                 also: Vec::new(),
             });
             assert_eq!(read.fail(B), [ReadStep::Ask(C)]);
-            assert_eq!(read.hedge(), [], "a fallback is no hedge");
+            assert_eq!(read.hedge(), [], "a hedge should not go to a fallback");
             assert_eq!(read.fail(C), [ReadStep::Ask(Uid(10))]);
             read
         };
-        // A hint makes a vote, and whoever keeps it is not repaired.
+        // A hint counts toward R, and the fallback that holds it is not repaired.
         let mut read = fallen_back(2);
         assert_eq!(read.reply(A, copy(2)), []);
         assert_eq!(read.reply(Uid(10), copy(1)), [ReadStep::Answer]);
-        // Nothing kept: the home that answered says what there is.
+        // The fallback has no hint, so the primary's response decides.
         let mut read = fallen_back(2);
         assert_eq!(read.reply(Uid(10), copy(0)), []);
         assert_eq!(read.reply(A, copy(0)), [ReadStep::Answer]);
-        // No home answers, and nothing is kept: not found would be a guess.
+        // No primary responds and no fallback has a hint, so the get cannot report that the key is
+        // absent.
         let mut read = fallen_back(2);
         assert_eq!(read.reply(Uid(10), copy(0)), []);
         assert_eq!(read.fail(A), [ReadStep::Ask(Uid(11))]);
@@ -483,13 +496,13 @@ mod tests {
     #[test]
     fn without_a_vote_what_a_copy_holds_counts_and_what_it_lacks_does_not() {
         let (mut read, _) = start(1, None);
-        assert_eq!(read.reply_without_vote(A, copy(0)), [ReadStep::Ask(B)], "another may have it");
+        assert_eq!(read.reply_without_vote(A, copy(0)), [ReadStep::Ask(B)], "another replica may have the key");
         assert_eq!(read.reply(B, copy(1))[0], ReadStep::Answer);
         let (mut read, _) = start(1, None);
         assert_eq!(read.reply_without_vote(A, copy(1)), [ReadStep::Answer]);
         let (mut read, _) = start(1, None);
         for (uid, then) in [(A, ReadStep::Ask(B)), (B, ReadStep::Ask(C)), (C, ReadStep::Fail)] {
-            assert_eq!(read.reply_without_vote(uid, copy(0)), [then], "nobody can tell");
+            assert_eq!(read.reply_without_vote(uid, copy(0)), [then], "no replica can prove that the key is absent");
         }
     }
 
@@ -499,7 +512,7 @@ mod tests {
         assert_eq!(read.reply_without_vote(A, copy(0)), [ReadStep::Ask(C)]);
         assert_eq!(read.reply(B, copy(1)), []);
         assert_eq!(read.reply(C, copy(0)), [ReadStep::Repair(C)]);
-        assert_eq!(read.repair_ended(C, false), [ReadStep::Repair(A)], "its disk is a disk");
+        assert_eq!(read.repair_ended(C, false), [ReadStep::Repair(A)], "a replica that lost data should count toward the write quorum");
         assert_eq!(read.repair_ended(A, true), [ReadStep::Answer]);
     }
 
@@ -509,7 +522,7 @@ mod tests {
         assert_eq!(read.fail(A), [ReadStep::Ask(C)]);
         assert_eq!(read.reply(B, copy(1)), []);
         assert_eq!(read.fail(C), [ReadStep::Fail]);
-        assert_eq!(read.reply(C, copy(1)), [], "too late, and not waited for");
+        assert_eq!(read.reply(C, copy(1)), [], "a late response should be ignored");
     }
 
     #[test]
@@ -548,17 +561,17 @@ mod tests {
             let (order, repair_first) = (vec![A, B, C], Some(2));
             Read::start(ReadSpec { quorum, order, fallbacks: Vec::new(), repair_first, also }).0
         };
-        // The copies agree, and B is of both sets: one more of the other is wanted.
+        // The copies agree and B is in both sets, so one more replica of the other set is needed.
         let mut read = begin();
         read.reply(A, copy(1));
         assert_eq!(read.reply(B, copy(1)), [ReadStep::Repair(d)]);
         assert_eq!(read.repair_ended(d, false), [ReadStep::Repair(e)]);
         assert_eq!(read.repair_ended(e, true), [ReadStep::Answer]);
-        // Nothing is there: nothing has to be.
+        // The key is absent, so there is nothing to write back.
         let mut read = begin();
         read.reply(A, copy(0));
         assert_eq!(read.reply(B, copy(0)), [ReadStep::Answer]);
-        // They differ: both sets have to have it.
+        // The copies differ, so both sets must store the merged object.
         let mut read = begin();
         read.reply(A, copy(2));
         assert_eq!(read.reply(B, copy(1)), [ReadStep::Repair(B), ReadStep::Repair(d)]);
@@ -581,7 +594,7 @@ mod tests {
         assert_eq!(read.hedge(), [ReadStep::Ask(C)]);
         read.reply(A, copy(2));
         assert_eq!(read.reply(B, copy(1)), [ReadStep::Repair(B)]);
-        assert_eq!(read.reply(C, copy(2)), [ReadStep::Answer], "A and C are a write quorum");
+        assert_eq!(read.reply(C, copy(2)), [ReadStep::Answer], "A and C should form a write quorum");
 
         let (mut read, _) = start(2, Some(2));
         read.reply(A, copy(2));
@@ -601,7 +614,7 @@ mod tests {
     fn a_damaged_copy_has_no_vote_and_is_sent_the_join() {
         let (mut read, _) = start(2, None);
         assert_eq!(read.damaged(A), [ReadStep::Ask(C)]);
-        assert_eq!(read.reply(B, Object::default()), [], "one absent copy is no quorum");
+        assert_eq!(read.reply(B, Object::default()), [], "one absent copy should not form a quorum");
         assert_eq!(
             read.reply(C, copy(1)),
             [ReadStep::Answer, ReadStep::Repair(B), ReadStep::Repair(A)]
@@ -659,19 +672,20 @@ mod tests {
             let mut check = |read: &Read, steps: Vec<ReadStep>, replied: &BTreeSet<Uid>| {
                 for step in steps {
                     match step {
-                        ReadStep::Ask(node) => assert!(asked.insert(node), "asked twice"),
+                        ReadStep::Ask(node) => assert!(asked.insert(node), "a replica was queried twice"),
                         ReadStep::Repair(node) => { repairing.insert(node); }
                         ReadStep::Answer => {
                             ends += 1;
                             assert!(replied.len() >= usize::from(r));
                             let mut voters = read.copies().keys().filter(|uid| !read.voteless.contains(uid));
                             let absent = read.joined().clock().is_empty();
-                            assert!(!absent || voters.next().is_some(), "nobody who can tell says so");
+                            assert!(!absent || voters.next().is_some(), "the key was reported absent without an eligible replica");
                             let agree = read.copies().values().filter(|c| c.agrees_with(read.joined()));
                             let agree = agree.count();
                             let differed = agree < replied.len() || !read.repaired().is_empty();
                             if let (Some(w), true) = (w, differed) {
-                                assert!(agree >= usize::from(w), "answered before the join was safe");
+                                assert!(agree >= usize::from(w), "the get responded before a write quorum stored the merged \
+                                     object");
                             }
                         }
                         ReadStep::Fail => ends += 1,
@@ -691,7 +705,7 @@ mod tests {
                     }
                     Move::ReplyWithoutVote(node, writes) => {
                         let node = Uid(node as u128);
-                        // In a strict keyspace it counts for nothing.
+                        // In a strict keyspace, the copy does not count.
                         if w.is_none() && now_asked.contains(&node) && read.waiting.contains(&node) {
                             replied.insert(node);
                         }
@@ -709,7 +723,7 @@ mod tests {
             }
             let steps = read.expire();
             let (_, _, ends) = check(&read, steps, &replied);
-            prop_assert_eq!(ends, 1, "a get ends exactly once");
+            prop_assert_eq!(ends, 1, "a get should end exactly once");
             prop_assert!(now_repairing.iter().all(|uid| uid.0 < u128::from(n)));
         }
     }

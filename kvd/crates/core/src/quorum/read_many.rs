@@ -1,49 +1,51 @@
-//! Gets of many keys at once, as a machine: it is fed what replicas tell and says whom to ask for which keys, and
-//! what became of each. It knows no clock and sends nothing.
+//! The state machine of a batch of gets. It consumes replica responses, decides which keys to
+//! request from which replicas, and reports the result for each key. It has no clock and performs
+//! no I/O.
 //!
-//! Each key is asked of as many replicas as prove what they agree on, and of one more each time that these take
-//! long. A key whose copies differ, or of which too few tell, is read by a get of its own, with its repairs.
+//! Each key is requested from enough replicas that their agreement is conclusive, plus one more for
+//! each hedge. If a key's copies differ or too few replicas respond, the key is read again by an
+//! individual get, which performs read repair.
 
 use crate::id::Uid;
 use crate::quorum::route::Readers;
 use crate::version::object::Object;
 use std::collections::BTreeMap;
 
-/// Whom to ask for which keys, by their places.
+/// The keys to request from each replica, as indexes into the batch.
 pub type Asks = BTreeMap<Uid, Vec<usize>>;
 
-/// What became of a key.
+/// The result for one key of a batch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Found {
-    /// So many replicas hold this.
+    /// The object that the replicas agree on, and the number of replicas that returned it.
     Same(Object, usize),
-    /// Nobody knows yet: a replica could not tell of so much at once.
+    /// The result is not known yet, because a replica's response was truncated before this key.
     Later,
-    /// It is for a get of its own.
+    /// The key must be read by an individual get.
     Alone,
 }
 
-/// Gets under way.
+/// The state of an in-flight batch of gets.
 #[derive(Debug)]
 pub struct ReadMany {
     keys: Vec<OneKey>,
-    /// Of how many keys a node has yet to tell.
+    /// The number of keys outstanding at each node.
     waiting: BTreeMap<Uid, usize>,
 }
 
 #[derive(Debug)]
 struct OneKey {
     readers: Readers,
-    /// So many of these were asked.
+    /// The number of replicas in `readers` that have been queried.
     asked: usize,
-    /// So many have neither told nor failed.
+    /// The number of queried replicas that have neither responded nor failed.
     waiting: usize,
     copies: Vec<Object>,
     is_for_later: bool,
 }
 
 impl ReadMany {
-    /// Begins, given who is asked for each key.
+    /// Starts a batch, given the replicas to query for each key.
     pub fn start(readers: impl IntoIterator<Item = Readers>) -> (Self, Asks) {
         let key = |readers| OneKey {
             readers,
@@ -62,7 +64,8 @@ impl ReadMany {
         (many, asks)
     }
 
-    /// A replica told of the first of the keys in these places.
+    /// Processes a replica's response for the keys at `indexes`. `copies` may cover only a prefix
+    /// of them.
     pub fn reply(&mut self, from: Uid, places: &[usize], copies: Vec<Object>) {
         self.waits_no_more(from, places.len());
         let mut copies = copies.into_iter();
@@ -76,13 +79,13 @@ impl ReadMany {
         }
     }
 
-    /// A replica did not tell of the keys in these places.
+    /// Records that a replica failed to respond for the keys at `indexes`.
     pub fn fail(&mut self, from: Uid, places: &[usize]) {
         self.waits_no_more(from, places.len());
         places.iter().for_each(|place| self.keys[*place].waiting -= 1);
     }
 
-    /// Those asked take long: turns to one more for each key that is still open.
+    /// Queries one more replica for each unresolved key, because the outstanding requests are slow.
     pub fn hedge(&mut self) -> Asks {
         let mut asks = Asks::new();
         for (place, key) in self.keys.iter_mut().enumerate() {
@@ -94,17 +97,18 @@ impl ReadMany {
         asks
     }
 
-    /// Replicas that were asked and have not told all yet.
+    /// Returns the replicas that have outstanding requests.
     pub fn waiting(&self) -> impl Iterator<Item = &Uid> {
         self.waiting.keys()
     }
 
-    /// Whether it is known of each key what became of it.
+    /// Returns whether every key has a result.
     pub fn is_over(&self) -> bool {
         self.keys.iter().all(OneKey::is_over)
     }
 
-    /// What became of each key, in their order, once it [is over](Self::is_over).
+    /// Returns the result for each key, in batch order. Call this once the batch [is
+    /// finished](Self::is_finished).
     pub fn found(self) -> impl Iterator<Item = Found> {
         self.keys.into_iter().map(OneKey::found)
     }
@@ -178,7 +182,7 @@ mod tests {
         many.reply(C, &[1], vec![copy(2)]);
         assert!(!many.is_over() && many.waiting().eq([&B]));
         assert_eq!(many.hedge(), asks([(C, &[0, 2])]));
-        assert_eq!(many.hedge(), Asks::new(), "there is nobody else");
+        assert_eq!(many.hedge(), Asks::new(), "no replicas should be left to query");
         many.reply(C, &[0, 2], vec![copy(1), copy(3)]);
         assert!(many.is_over());
         let same = [1, 2, 3].map(|write| Found::Same(copy(write), 2));

@@ -1,5 +1,5 @@
-//! Who does what for a request: which node coordinates a write, to whom it is forwarded, who stands in
-//! for replicas that are down, and whom a read asks, in which order.
+//! Request routing: which node coordinates a write, where it is forwarded, which fallbacks replace
+//! replicas that are down, and in which order a read queries the replicas.
 
 use crate::id::{KeyspaceId, Uid};
 use crate::placement::layout::{Layout, Mode};
@@ -10,77 +10,80 @@ use crate::quorum::write::WriteSpec;
 use proto_base::token::Token;
 use std::collections::BTreeSet;
 
-/// Nodes that answer within this are as quick as each other: they share the load.
+/// The latency below which all nodes are ranked equally, so that they share the load.
 const QUICK_US: u64 = 1000;
 
-/// How good it is to ask a node, the best first.
+/// A node's priority as a request target. Lower values are preferred.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Rank {
-    /// The node that asks: it costs no trip.
+    /// The local node, which needs no network round trip.
     Here,
-    /// It answers, in a time of this class.
+    /// A responsive node, with its latency class.
     Up(u32),
-    /// It lost data, is drained, or owes an answer: its copies are as good as any, but others come first.
+    /// A node that lost data, is drained, or has an overdue response. It is usable, but other nodes
+    /// are preferred.
     Spared,
-    /// It does not answer.
+    /// A node that does not respond.
     Away,
 }
 
 impl Rank {
-    /// Of a node that lately took so long; 0: not known.
+    /// Returns the rank of a responsive node with the given recent latency, or 0 if the latency is
+    /// unknown.
     pub fn up(took_us: u64) -> Self {
-        // Coarsely, so that equals keep the key's own rotation and share the load.
+        // Use coarse classes, so that similar nodes keep the key's rotation and share the load.
         Self::Up(took_us.max(QUICK_US).ilog2() / 2)
     }
 }
 
-/// Sorts nodes by how good it is to ask them. Equals stay in their order.
+/// Sorts nodes by rank, preserving the order of nodes with equal rank.
 pub fn quickest_first(nodes: &[Uid], rank: impl Fn(Uid) -> Rank) -> Vec<Uid> {
     let mut order = nodes.to_vec();
     order.sort_by_cached_key(|uid| rank(*uid));
     order
 }
 
-// === writes ===
+// === Writes ===
 
-/// What decides who coordinates a write.
+/// The inputs for choosing the coordinator of a write.
 #[derive(Clone, Copy, Debug)]
 pub struct Writer<'a> {
-    /// The node that was asked to.
+    /// The node that received the write.
     pub me: Uid,
-    /// Who has a part in it.
+    /// The replica sets of the key.
     pub parties: &'a Parties,
-    /// Whether fallbacks count.
+    /// The keyspace's quorum mode.
     pub mode: Mode,
-    /// It covers whatever its coordinator holds: a delete without a context.
+    /// Whether the write is a delete without a context, which supersedes whatever its coordinator
+    /// stores.
     pub is_blind: bool,
-    /// Another node sent it here.
+    /// Whether another node forwarded the write.
     pub is_forwarded: bool,
-    /// This node's copies count in gets.
+    /// Whether this node counts toward read quorums.
     pub has_vote: bool,
-    /// This node leaves the cluster, and keeps nothing new for others.
+    /// Whether this node is leaving the cluster and therefore stores no new hints.
     pub is_leaving: bool,
 }
 
-/// Who coordinates a write.
+/// The choice of coordinator for a write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Coordinator {
-    /// This node.
+    /// This node coordinates the write.
     Here,
-    /// A replica: see [`Writer::order`].
+    /// The write is forwarded to a replica. See [`WriteRouting::forward_order`].
     Replica,
-    /// Whoever sent it here is to turn to another: were two nodes to disagree about who is a replica,
-    /// it would go round for ever.
+    /// The forwarding node must try another replica. Forwarding again could loop forever if two
+    /// nodes disagree about who is a replica.
     Elsewhere,
 }
 
 impl Writer<'_> {
-    /// Who coordinates it. Only a replica has an actor to name it with, so it is one of them as long as
-    /// any is up; and best one that holds all it should.
+    /// Chooses the coordinator. Only a replica has an actor with which to version the write, so a
+    /// replica coordinates whenever one is up. A replica with a complete copy is preferred.
     pub fn coordinator(&self, is_up: impl Fn(Uid) -> bool) -> Coordinator {
         let reachable = self.reaches_any(&is_up);
         let holds_all = self.parties.read.contains(&self.me) && self.has_vote;
-        // Of another it would cover more.
+        // A blind delete would supersede more on a replica with a complete copy.
         if self.is_forwarded && self.is_blind && !holds_all {
             let others = self.parties.read.iter().filter(|uid| **uid != self.me);
             if others.copied().any(&is_up) {
@@ -95,17 +98,18 @@ impl Writer<'_> {
         }
     }
 
-    /// Whether this node coordinates it after all, when no replica took it and none was sent anything:
-    /// they have just gone, are drained, or full.
+    /// Returns whether this node may coordinate as a last resort, when no replica accepted the
+    /// write and none may have applied it, because they just went down, are drained or are full.
     pub fn makes_do(&self, is_up: impl Fn(Uid) -> bool) -> bool {
         let is_home = self.parties.homes.contains(&self.me);
         (is_home && !self.is_blind) || self.stands_in(self.reaches_any(&is_up))
     }
 
-    /// To which replicas it is forwarded, one after the other.
+    /// Returns the replicas to forward the write to, in the order in which to try them.
     pub fn order(&self, rank: impl Fn(Uid) -> Rank) -> Vec<Uid> {
         let Parties { homes, read, .. } = self.parties;
-        // It covers what its coordinator holds: those that only now get their copies come last.
+        // A blind delete supersedes only what its coordinator stores, so replicas that are still
+        // receiving their copies come last.
         let lacks = |uid: Uid| self.is_blind && !read.contains(&uid);
         let mut order = quickest_first(homes, rank);
         order.sort_by_key(|uid| lacks(*uid));
@@ -122,7 +126,8 @@ impl Writer<'_> {
     }
 }
 
-/// What a write sets out with at its coordinator, `me`. `takes`: whether a node is up and takes it.
+/// Builds the parameters of a write for its coordinator, `me`. `accepts` returns whether a node is
+/// up and accepts the write.
 pub fn write_spec(
     (layout, keyspace, token): (&Layout, KeyspaceId, Token),
     (me, parties, mode): (Uid, &Parties, Mode),
@@ -143,8 +148,9 @@ pub fn write_spec(
     WriteSpec { sets, mode, coordinator: me, homes, down, fallbacks }
 }
 
-/// The replica that proposes the changes to a register, so that proposals do not compete. It is the first
-/// that is ready, except that replicas with a full disk come last because they reject puts.
+/// Returns the replica that proposes the changes to a register, so that proposals do not compete.
+/// It is the first that is ready, except that replicas with a full disk come last because they
+/// reject puts.
 pub fn proposer(
     parties: &Parties,
     is_ready: impl Fn(Uid) -> bool,
@@ -154,7 +160,7 @@ pub fn proposer(
     ready().find(|uid| !is_full(*uid)).or_else(|| ready().next())
 }
 
-/// Whether full disks leave a replica set with too few replicas for a put to a register.
+/// Returns whether full disks leave a replica set with too few replicas for a put to a register.
 pub fn lacks_disk_space(
     parties: &Parties,
     is_up: impl Fn(Uid) -> bool,
@@ -167,20 +173,20 @@ pub fn lacks_disk_space(
     })
 }
 
-// === reads ===
+// === Reads ===
 
-/// While the replicas of a key change hands, too few are left that may be read.
+/// The error returned when too few replicas of a key serve reads during a layout transition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct TooFewReadable {
-    /// So many may be.
+    /// The number of replicas that serve reads.
     pub there: u8,
-    /// R.
+    /// The read quorum, R.
     pub needed: u8,
 }
 
-/// Whom a read asks, in order. Replicas that still have to get what was written before they were chosen
-/// come last among those that answer: alone they would say that there is nothing. A strict read may
-/// leave them out: see [`Parties::readers`].
+/// Returns the replicas that a read queries, in order. Unsynced replicas come last among the
+/// responsive ones, because on their own they could report an existing key as absent. A strict read
+/// may exclude them; see [`ReplicaSets::readers`].
 pub fn readers(parties: &Parties, mode: Mode, needed: u8, rank: impl Fn(Uid) -> Rank) -> Vec<Uid> {
     match mode {
         Mode::Strict => quickest_first(&parties.readers(needed), rank),
@@ -195,16 +201,17 @@ pub fn readers(parties: &Parties, mode: Mode, needed: u8, rank: impl Fn(Uid) -> 
     }
 }
 
-/// Whom to ask for a key among many.
+/// The replicas to query for one key of a batch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Readers {
-    /// Replicas that answer and hold all they should, the best first.
+    /// The responsive replicas with complete copies, best first.
     pub order: Vec<Uid>,
-    /// What so many of them agree on needs no other proof.
+    /// The number of replicas whose agreement is conclusive.
     pub needed: usize,
 }
 
-/// The same by what is known of the replicas. `None`: too few answer, or not all hold what they should.
+/// Returns the replicas to query for one key of a batch. Returns `None` if too few are responsive
+/// or any replica is unsynced.
 pub fn readers_of_many(
     parties: &Parties,
     mode: Mode,
@@ -212,7 +219,7 @@ pub fn readers_of_many(
     rank: impl Fn(Uid) -> Rank,
 ) -> Option<Readers> {
     let needed = match mode {
-        // What it answers is to be on a write quorum.
+        // The result of a strict get must be stored on a write quorum.
         Mode::Strict => needed.max(parties.w),
         Mode::Sloppy => needed,
     };
@@ -223,7 +230,8 @@ pub fn readers_of_many(
     is_enough.then_some(Readers { order, needed })
 }
 
-/// What a get sets out with. `quorum`: the keyspace's N, and the R that was asked for, if any was.
+/// Builds the parameters of a get. `n` is the keyspace's N, and `r` is the R that the request
+/// specified, if any.
 pub fn read_spec(
     (layout, keyspace, token): (&Layout, KeyspaceId, Token),
     (n, r): (u8, Option<u8>),
@@ -231,13 +239,13 @@ pub fn read_spec(
     rank: impl Fn(Uid) -> Rank,
     is_up: impl Fn(Uid) -> bool,
 ) -> Result<ReadSpec, TooFewReadable> {
-    // As many as the replicas that are read have to be, whatever the newest layout says.
+    // Use the R of the config that is read, regardless of the newest layout.
     let needed = r.unwrap_or(parties.r).min(parties.write[0].members.len() as u8);
     let there = parties.read.len() as u8;
     if needed > there {
         return Err(TooFewReadable { there, needed });
     }
-    // Only then may a fallback know of a write that no home has.
+    // A fallback can hold a write that no primary has only if a primary is down.
     let fallbacks = match mode {
         Mode::Sloppy if !parties.homes.iter().copied().all(&is_up) => {
             let others = preference::stand_ins(layout, keyspace, token, &parties.homes);
@@ -261,7 +269,7 @@ mod tests {
 
     const NODES: [Uid; 5] = [Uid(1), Uid(2), Uid(3), Uid(4), Uid(5)];
 
-    /// Nodes 1 to 3 hold the key, and 3 has yet to get what was written before.
+    /// Returns replica sets in which nodes 1 to 3 store the key and node 3 is not synced yet.
     fn parties() -> Parties {
         let homes = NODES[..3].to_vec();
         Parties {
@@ -296,7 +304,7 @@ mod tests {
         assert_eq!(of(NODES[0], true).coordinator(all_up), Coordinator::Here);
         assert_eq!(of(NODES[0], false).coordinator(all_up), Coordinator::Replica);
         assert_eq!(of(NODES[4], true).coordinator(all_up), Coordinator::Replica);
-        assert!(of(NODES[0], false).makes_do(all_up), "better than none");
+        assert!(of(NODES[0], false).makes_do(all_up), "an ineligible replica should coordinate as a last resort");
         assert!(!of(NODES[4], true).makes_do(all_up));
     }
 
@@ -322,8 +330,8 @@ mod tests {
         let home = Writer { me: NODES[0], has_vote: false, ..forwarded };
         assert_eq!(home.coordinator(|_| true), Coordinator::Here);
         let blind = Writer { is_blind: true, ..home };
-        assert_eq!(blind.coordinator(|_| true), Coordinator::Elsewhere, "another covers more");
-        assert_eq!(blind.coordinator(|_| false), Coordinator::Here, "there is no other");
+        assert_eq!(blind.coordinator(|_| true), Coordinator::Elsewhere, "a replica with a complete copy should coordinate");
+        assert_eq!(blind.coordinator(|_| false), Coordinator::Here, "no other replica is up");
     }
 
     #[test]
@@ -368,7 +376,7 @@ mod tests {
         let one_up = |uid: Uid| if uid.0 == 3 { Rank::up(500) } else { Rank::Away };
         assert_eq!(readers_of_many(&all, Mode::Sloppy, 1, one_up), readers(&[Uid(3)], 1));
         assert_eq!(readers_of_many(&all, Mode::Sloppy, 2, one_up), None);
-        assert_eq!(readers_of_many(&parties(), Mode::Sloppy, 1, up), None, "one has not got all");
+        assert_eq!(readers_of_many(&parties(), Mode::Sloppy, 1, up), None, "one replica is not synced");
     }
 
     #[test]

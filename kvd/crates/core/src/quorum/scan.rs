@@ -1,4 +1,4 @@
-//! One page of a keyspace, joined from the pages of several replicas.
+//! Merges the scan pages of several replicas into one page.
 
 use crate::id::KeyspaceId;
 use crate::key::{group, token};
@@ -7,15 +7,15 @@ use bytes::Bytes;
 use proto_base::token::Token;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A place in the order that keyspaces are walked in.
+/// A position in the scan order of a keyspace: a token and a key.
 pub type Place = (Token, Bytes);
 
-/// What one replica holds from some place on.
+/// The entries that one replica returns from a given scan position.
 #[derive(Clone, Debug)]
 pub struct Page<Copy = Object> {
-    /// Keys and copies in the order they are walked in: by token, then key.
+    /// The keys and their copies in scan order: by token, then by key.
     pub entries: Vec<(Bytes, Copy)>,
-    /// The place it was walked through, inclusive; `None`: to the end.
+    /// The last position scanned, inclusive, or `None` if the scan reached the end.
     pub through: Option<Place>,
 }
 
@@ -25,34 +25,35 @@ impl<Copy> Default for Page<Copy> {
     }
 }
 
-/// A stretch of the ring in which a replica holds nothing of a keyspace.
+/// A token range in which a replica has no keys of a keyspace.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Nothing {
-    /// It begins after this token. Up to there was asked for, and there may be something.
+    /// The exclusive start of the range. Tokens up to this one were part of the request and may
+    /// have keys.
     pub after: Token,
-    /// It ends with this one.
+    /// The inclusive end of the range.
     pub through: Token,
 }
 
 impl Nothing {
-    /// Whether all from `from` on through `to` is in it.
+    /// Returns whether the range contains everything from `from` through `to`.
     pub fn covers(self, from: &Place, to: Token) -> bool {
         from.0 > self.after && to <= self.through
     }
 }
 
-/// Which way keys are walked.
+/// The direction of a scan.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub enum Order {
-    /// Each greater than the one before.
+    /// Keys are returned in increasing order.
     #[default]
     Ascending,
-    /// Each smaller.
+    /// Keys are returned in decreasing order.
     Descending,
 }
 
 impl Order {
-    /// Of two ends that were reached the one that comes first.
+    /// Returns whichever of two positions comes first in this order.
     pub fn nearer<T: Ord>(self, one: T, other: T) -> T {
         match self {
             Self::Ascending => one.min(other),
@@ -60,7 +61,7 @@ impl Order {
         }
     }
 
-    /// Whether `end` comes after `place`, or is the same.
+    /// Returns whether `end` is at or after `position` in this order.
     pub fn reaches<T: Ord + ?Sized>(self, end: &T, place: &T) -> bool {
         match self {
             Self::Ascending => place <= end,
@@ -69,20 +70,21 @@ impl Order {
     }
 }
 
-/// A part of a group, which lies in the order of its keys.
+/// A range of keys within a key group. A group is stored in key order.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Range {
-    /// The first key it may have.
+    /// The inclusive lower bound.
     pub low: Bytes,
-    /// The first one above it.
+    /// The exclusive upper bound.
     pub high: Bytes,
-    /// Which way it is walked.
+    /// The direction of the scan.
     pub order: Order,
 }
 
 impl Range {
-    /// The keys that begin with `prefix` and go on with what is at least `from` and below `to` (empty:
-    /// whatever comes). `None`: the prefix is in no group.
+    /// Returns the range of keys that start with `prefix` and whose remainder is at least `from`
+    /// and less than `to`. An empty `to` means no upper bound. Returns `None` if the prefix does
+    /// not include a key group.
     pub fn of(
         keyspace: KeyspaceId,
         prefix: &[u8],
@@ -98,7 +100,7 @@ impl Range {
         Some(Self { low, high: high.into(), order })
     }
 
-    /// What is left of it once it was walked through `key`.
+    /// Returns the part of the range that remains after scanning through `key`.
     pub fn after(mut self, key: &Bytes) -> Self {
         match self.order {
             Order::Ascending => {
@@ -110,14 +112,14 @@ impl Range {
         self
     }
 
-    /// Whether no key can be in it.
+    /// Returns whether the range contains no keys.
     pub fn is_empty(&self) -> bool {
         self.low >= self.high
     }
 }
 
-/// The first of all strings above those that begin with `prefix`, which has a group's separator in it: a
-/// byte that can be counted up.
+/// Returns the smallest byte string greater than every string that starts with `prefix`. One exists
+/// because the prefix contains a group separator, which is less than 0xff.
 fn above_all_with(prefix: &[u8]) -> Vec<u8> {
     let length = prefix.iter().rposition(|byte| *byte < u8::MAX).map_or(0, |last| last + 1);
     let mut above = prefix[..length].to_vec();
@@ -127,27 +129,29 @@ fn above_all_with(prefix: &[u8]) -> Vec<u8> {
     above
 }
 
-/// The number of records to request from each replica when a page has `room` for more keys and has passed
-/// `skipped` deleted or expired ones.
+/// Returns the number of records to request from each replica when a page needs `remaining` more
+/// keys and has passed `skipped` deleted or expired ones.
 ///
-/// Replicas must return those records too, so they count against the limit. The limit grows geometrically,
-/// so that a small page crosses a long run of them in nearly as few round trips as a large page does.
+/// Replicas must return those records too, so they count against the limit. The limit grows
+/// geometrically, so that a small page crosses a long run of them in nearly as few round trips as a
+/// large page does.
 pub fn fetch_limit(room: usize, skipped: usize) -> usize {
     const GROWTH: usize = 16;
     room.saturating_add(skipped.saturating_mul(GROWTH))
 }
 
-/// Several replicas' pages as one.
+/// The result of merging several replicas' pages.
 #[derive(Default, Clone, Debug)]
 pub struct Joined {
-    /// Their join.
+    /// The merged entries.
     pub page: Page,
-    /// Keys of which not all of them have the same.
+    /// The keys for which the replicas' copies differ or are missing.
     pub unlike: Vec<Bytes>,
 }
 
 impl Joined {
-    /// Ends the page at its `room`th live key, so that divergent keys after it are not read for nothing.
+    /// Truncates the page after `remaining` live keys, so that divergent keys beyond them are not
+    /// read unnecessarily.
     pub fn truncate(&mut self, keyspace: KeyspaceId, room: usize, now_ms: u64) {
         let entries = &mut self.page.entries;
         let mut live = entries.iter().enumerate().filter(|(_, (_, it))| it.has_value(now_ms));
@@ -160,12 +164,12 @@ impl Joined {
     }
 }
 
-/// The join of several replicas' pages from the same place on.
+/// Merges pages that several replicas returned from the same position.
 ///
-/// It goes as far as the shortest of them: beyond that, one replica has not been heard, and a key
-/// would be shown without its say.
+/// The result ends where the shortest page ends. Beyond that position one replica has not
+/// responded, so a key would be returned without its copy.
 pub fn join(keyspace: KeyspaceId, pages: Vec<Page>, order: Order) -> Joined {
-    /// Copies of a key: their join, how many there are, and whether they are all alike.
+    /// The merged copies of a key, the number of copies, and whether they are all identical.
     type Copies = (Object, usize, bool);
     let heard = pages.len();
     let through = pages.iter().filter_map(|page| page.through.clone());
@@ -221,7 +225,7 @@ mod tests {
         let found: Vec<&Bytes> = joined.page.entries.iter().map(|(key, _)| key).collect();
         assert_eq!(found, [a, b, c, d, e]);
         assert_eq!(joined.page.through, Some(place(e)));
-        assert_eq!(joined.unlike, [a, b, d].map(Bytes::clone), "the others are in both");
+        assert_eq!(joined.unlike, [a, b, d].map(Bytes::clone), "the other keys should be in both pages");
 
         let joined = join(vec![page(&[a, c], false), page(&[b, f], false)]);
         assert_eq!((joined.page.entries.len(), joined.page.through), (4, None));
@@ -257,7 +261,7 @@ mod tests {
             let next = |skipped: &usize| Some(skipped + fetch_limit(room, *skipped).min(1024));
             std::iter::successors(Some(0), next).take_while(|skipped| *skipped <= dead).count()
         };
-        assert_eq!(fetch_limit(1, 0), 1, "nothing extra is read without dead keys");
+        assert_eq!(fetch_limit(1, 0), 1, "no extra records should be read if none were skipped");
         for dead in [0, 1, 1_000, 10_000, 100_000] {
             assert!(rounds(1, dead) <= rounds(1024, dead) + 3, "{dead}");
         }
@@ -275,7 +279,8 @@ mod tests {
     }
 
     proptest! {
-        /// Against the rule itself, on short strings of few bytes, the greatest among them.
+        /// Compares the range with its definition, using short strings over a small alphabet that
+        /// includes 0xff.
         #[test]
         fn a_range_has_what_its_words_say(
             (prefix, from, to, rest) in (bytes(), bytes(), bytes(), bytes()),

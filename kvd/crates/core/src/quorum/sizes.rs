@@ -1,15 +1,15 @@
 //! N, R and W of one request.
 
-/// How many replicas there are, and how many of them must take part.
+/// The number of replicas of a key, and the number that a request needs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Quorum {
-    /// Replicas of the key.
+    /// The replication factor, N.
     pub n: u8,
-    /// Of those, how many must answer (R of a get) or store (W of a put).
+    /// The number of replicas that must respond: R for a get, W for a put.
     pub needed: u8,
 }
 
-/// R or W outside 1..=N.
+/// The error returned when R or W is outside 1..=N.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{name}={asked} is not between 1 and N={n}")]
 pub struct QuorumError {
@@ -19,8 +19,8 @@ pub struct QuorumError {
 }
 
 impl Quorum {
-    /// The quorum of a request: what it `asked` for, or else the keyspace's `usual`. `name` is
-    /// "R" or "W", for the error.
+    /// Returns the quorum of a request: `requested` if given, and otherwise the keyspace's
+    /// `default`. `name` is "R" or "W", for the error message.
     pub fn new(
         n: u8,
         name: &'static str,

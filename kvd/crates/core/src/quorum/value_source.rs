@@ -1,49 +1,52 @@
-//! Where the values of a get come from. One replica sends its whole copy, and the others may say only what they
-//! have: most copies are equal, and then each value is read from one disk and sent once.
+//! Chooses which replica sends the values of a get. One replica sends its full copy, and the others
+//! may send only an outline without values. Because most copies are identical, each value is
+//! usually read from one disk and sent once.
 
 use crate::id::Uid;
 use crate::version::object::{Object, Outline};
 use std::collections::BTreeSet;
 
-/// What a replica said that left the values out.
+/// A replica's response that omits the values.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Outlined {
-    /// The replica.
+    /// The replica that responded.
     pub from: Uid,
-    /// What it has.
+    /// The replica's copy without its values.
     pub outline: Outline,
-    /// As of a copy.
+    /// Whether the copy counts toward the read quorum.
     pub votes: bool,
-    /// How long it took, microseconds.
+    /// The response latency, in microseconds.
     pub took_us: u64,
 }
 
-/// The replicas of one get by what they were asked for.
+/// Tracks which replicas of a get were asked for values and which sent only outlines.
 #[derive(Debug, Default)]
 pub struct Sources {
-    /// Asked for all they have, and not heard yet.
+    /// The replicas that were asked for their full copy and have not responded.
     asked: BTreeSet<Uid>,
-    /// Whose values have not come yet.
+    /// The outlines whose values have not arrived yet.
     waiting: Vec<Outlined>,
 }
 
 impl Sources {
-    /// Whether a replica that is about to be asked is to send its values; `has_copies`: another has.
+    /// Registers a request to a replica and returns whether it should send its values. `has_copies`
+    /// is whether another replica has already sent a copy.
     pub fn ask(&mut self, on: Uid, has_copies: bool) -> bool {
         !has_copies && self.asked.is_empty() && self.asked.insert(on)
     }
 
-    /// One sent its whole copy, or failed.
+    /// Records that a replica sent its full copy or failed.
     pub fn heard(&mut self, from: Uid) {
         self.asked.remove(&from);
     }
 
-    /// One left its values out.
+    /// Records a response that omits the values.
     pub fn outlined(&mut self, by: Outlined) {
         self.waiting.push(by);
     }
 
-    /// Copies that are whole with the values that have come.
+    /// Removes and returns the outlines that can be completed with the values in `merged`, together
+    /// with the completed objects.
     pub fn filled(&mut self, joined: &Object) -> Vec<(Outlined, Object)> {
         let mut filled = Vec::new();
         for it in std::mem::take(&mut self.waiting) {
@@ -55,7 +58,8 @@ impl Sources {
         filled
     }
 
-    /// Who is to be asked anew, for values: those who left them out, once nobody else is to send any, or `is_late`.
+    /// Returns the replicas to query again for values: those that sent outlines, once no other
+    /// request for values is outstanding or if `is_late` is set.
     pub fn ask_again(&mut self, is_late: bool) -> Vec<Uid> {
         if !is_late && !self.asked.is_empty() {
             return Vec::new();
@@ -114,8 +118,8 @@ mod tests {
         let mut sources = Sources::default();
         assert!(sources.ask(A, false));
         sources.outlined(outlined(B, 1));
-        assert_eq!(sources.ask_again(true), [B], "A takes long");
+        assert_eq!(sources.ask_again(true), [B], "A is slow, so B should be asked for values");
         [A, B].into_iter().for_each(|it| sources.heard(it));
-        assert!(sources.ask(C, false), "both failed");
+        assert!(sources.ask(C, false), "A and B failed, so C should be asked for values");
     }
 }

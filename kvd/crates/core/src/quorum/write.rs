@@ -1,13 +1,18 @@
-//! One put or delete, as a machine: it is fed acknowledgements and says whom to send the object,
-//! and when to answer. It knows no clock and sends nothing.
+//! The state machine of one put or delete. It consumes acknowledgements and decides where to send
+//! the object and when to respond. It has no clock and performs no I/O.
 //!
-//! Every home replica is sent the object; the client is answered when W of them have it on disk.
-//! Sloppy: a fallback stands in for a home that is down, keeps a hint, and counts toward W; with no
-//! home up, one of them coordinates. Strict: only homes count, and with fewer than W of them up the
-//! write is refused at once. A home that nobody stands in for gets a hint at the coordinator, which
-//! counts for nothing: its disk has the write already.
+//! The object is sent to every primary replica, and the client gets a response when W of them have
+//! persisted it.
 //!
-//! While copies move, a key has several sets of replicas, and each has to have its W.
+//! - In a sloppy keyspace, a fallback replaces a primary that is down. It stores a hint and counts
+//!   toward W. If no primary is up, a fallback coordinates.
+//! - In a strict keyspace, only primaries count. If fewer than W are up, the write is rejected
+//!   immediately.
+//!
+//! If no fallback replaces a primary, the coordinator stores a hint for it. That hint does not
+//! count toward W, because the coordinator's disk already has the write.
+//!
+//! During rebalancing, a key has several replica sets, and each must reach its own W.
 
 use crate::id::Uid;
 use crate::placement::layout::Mode;
@@ -15,57 +20,58 @@ use crate::placement::preference::WriteSet;
 use crate::small_map::SmallMap;
 use std::collections::BTreeSet;
 
-/// What a write sets out with.
+/// The parameters of a write.
 #[derive(Clone, Debug)]
 pub struct WriteSpec {
-    /// Every set of replicas that counts.
+    /// All active replica sets.
     pub sets: Vec<WriteSet>,
-    /// Whether fallbacks count.
+    /// The keyspace's quorum mode, which determines whether fallbacks count.
     pub mode: Mode,
-    /// The node that coordinates; its own disk is the first replica.
+    /// The coordinating node, which stores the first copy on its own disk.
     pub coordinator: Uid,
-    /// All replicas, of whichever set. The coordinator is among them, unless all are down.
+    /// The primary replicas of all sets. They include the coordinator unless all of them are down.
     pub homes: Vec<Uid>,
-    /// Homes that are believed down: not sent to.
+    /// The primaries that are believed to be down. The write is not sent to them.
     pub down: BTreeSet<Uid>,
-    /// Nodes that are up and may stand in, in order. Unused when strict.
+    /// The available fallbacks, in order of preference. Unused in a strict keyspace.
     pub fallbacks: Vec<Uid>,
 }
 
 impl WriteSpec {
-    /// The home a coordinator that is none itself keeps a hint for: the first.
+    /// Returns the primary for which the coordinator stores a hint if it is not a primary itself.
+    /// That is always the first primary.
     pub fn stands_in_for(&self) -> Option<Uid> {
         if self.homes.contains(&self.coordinator) { None } else { self.homes.first().copied() }
     }
 }
 
-/// What the caller is to do next. `Answer` or `Fail` comes exactly once, and at most once
-/// more after a `Fail` for each home that [`Write::is_back`].
+/// An action for the caller to perform. A write emits `Respond` or `Fail` exactly once. After a
+/// `Fail`, it may emit one more for each call to [`Write::mark_up`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum WriteStep {
     /// Send the object to this replica.
     Send(Uid),
-    /// Send it to a fallback, with a hint that it is for `home`.
+    /// Send the object to a fallback, which stores it as a hint for `primary`.
     SendHinted {
-        /// The fallback.
+        /// The fallback that stores the hint.
         to: Uid,
         /// The replica that is down.
         home: Uid,
     },
-    /// Keep a hint for this home, here.
+    /// Store a hint for this primary on the coordinator.
     KeepHint(Uid),
-    /// W have it on disk: tell the client.
+    /// Respond to the client, because W nodes have persisted the write.
     Answer,
-    /// W cannot be met. Something was sent: the outcome is unknown.
+    /// Report that W cannot be met. The outcome is unknown, because the write was already sent.
     Fail,
 }
 
-/// Refused before anything was stored or sent.
+/// The error returned when too few nodes are up. Nothing has been stored or sent.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TooFewUp {
-    /// Nodes that are up and would count.
+    /// The number of nodes that are up and would count toward W.
     pub up: usize,
-    /// W.
+    /// The write quorum, W.
     pub needed: u8,
 }
 
@@ -73,23 +79,24 @@ pub struct TooFewUp {
 #[derive(Clone, Debug)]
 pub struct Write {
     spec: WriteSpec,
-    /// Who has been sent the object, and for which absent home.
+    /// The nodes with an outstanding request. For a fallback, the value is the primary that it
+    /// replaces.
     waiting: SmallMap<Uid, Option<Uid>>,
     acked: BTreeSet<Uid>,
-    /// Fallbacks that have it, and for whom.
+    /// The fallbacks that have acknowledged, and the primary that each replaces.
     hinted: SmallMap<Uid, Uid>,
     fallbacks_used: usize,
     ended: bool,
 }
 
 impl Write {
-    /// Begins. The caller stores the object at the coordinator, and sends as the steps say as soon
-    /// as it is made: it need not wait for its own disk.
+    /// Starts a write. The caller stores the object on the coordinator and performs the steps as
+    /// soon as the object is built, without waiting for the local sync.
     pub fn start(spec: WriteSpec) -> Result<(Self, Vec<WriteStep>), TooFewUp> {
-        assert!(!spec.down.contains(&spec.coordinator), "the coordinator is up");
+        assert!(!spec.down.contains(&spec.coordinator), "the coordinator must be up");
         let homes_up = spec.homes.iter().filter(|home| !spec.down.contains(home)).count();
         let is_home = spec.homes.contains(&spec.coordinator);
-        assert!(is_home || homes_up == 0, "a home that is up coordinates");
+        assert!(is_home || homes_up == 0, "a primary must coordinate if any is up");
         for set in &spec.sets {
             let homes_up = set.members.iter().filter(|home| !spec.down.contains(home)).count();
             let up = match spec.mode {
@@ -112,18 +119,19 @@ impl Write {
         Ok((write, steps))
     }
 
-    /// The replica for which the coordinator acts as a fallback, if it is not a replica itself.
+    /// Returns the primary for which the coordinator acts as a fallback, if it is not a primary
+    /// itself.
     pub fn stands_in_for(&self) -> Option<Uid> {
         self.spec.stands_in_for()
     }
 
-    /// Whether a fallback may store the write. The coordinator itself may be that fallback.
+    /// Returns whether a fallback may store the write. The coordinator itself may be that fallback.
     pub fn may_use_fallbacks(&self) -> bool {
         self.stands_in_for().is_some()
             || (self.spec.mode == Mode::Sloppy && !self.spec.fallbacks.is_empty())
     }
 
-    /// This node has the object on disk.
+    /// Records that a node has persisted the object.
     pub fn ack(&mut self, from: Uid) -> Vec<WriteStep> {
         match self.waiting.remove(&from) {
             None => return Vec::new(),
@@ -133,12 +141,13 @@ impl Write {
         if self.is_met() { self.end(WriteStep::Answer) } else { Vec::new() }
     }
 
-    /// Whether every set has its W.
+    /// Returns whether every replica set has reached its write quorum.
     fn is_met(&self) -> bool {
         self.spec.sets.iter().all(|set| self.count(set, false) >= usize::from(set.needed))
     }
 
-    /// How many of a set have it, themselves or by a fallback; with `hoping`, or may yet.
+    /// Counts the members of a set that have acknowledged, directly or through a fallback. With
+    /// `include_pending`, outstanding requests count too.
     fn count(&self, set: &WriteSet, hoping: bool) -> usize {
         let has = |home: &&Uid| {
             let waiting =
@@ -150,13 +159,13 @@ impl Write {
         set.members.iter().filter(has).count()
     }
 
-    /// This node failed, or cannot be reached: a fallback takes its place, if one may.
+    /// Records that a node failed or is unreachable, and replaces it with a fallback if possible.
     pub fn fail(&mut self, from: Uid) -> Vec<WriteStep> {
         let Some(hint) = self.waiting.remove(&from) else {
             return Vec::new();
         };
         let home = hint.unwrap_or(from);
-        // What the coordinator's own disk did not take, it cannot keep for anybody.
+        // If the coordinator's own disk rejected the write, it cannot store a hint either.
         let mut steps = if from == self.spec.coordinator && hint.is_none() {
             Vec::new()
         } else {
@@ -166,14 +175,15 @@ impl Write {
         steps
     }
 
-    /// Once some set cannot have its W any more.
+    /// Fails the write if some replica set can no longer reach its quorum.
     fn fail_if_hopeless(&mut self) -> Vec<WriteStep> {
         let possible = |set: &WriteSet| self.count(set, true) >= usize::from(set.needed);
         if self.spec.sets.iter().all(possible) { Vec::new() } else { self.end(WriteStep::Fail) }
     }
 
-    /// A home that was believed down is up: it is sent the object too. So it may make up for one that
-    /// failed since, and a write that failed goes on if its word can help.
+    /// Records that a primary believed to be down is up, and sends it the object. It can then make
+    /// up for a replica that has failed since, so a failed write resumes if its acknowledgement
+    /// could complete the quorum.
     pub fn is_back(&mut self, home: Uid) -> Vec<WriteStep> {
         if !self.spec.down.remove(&home) || self.waiting.contains_key(&home) {
             return Vec::new();
@@ -187,7 +197,8 @@ impl Write {
         steps
     }
 
-    /// The deadline passed. Whoever has not answered may not have it.
+    /// Ends the write because its deadline has passed. Stores hints for the replicas that have not
+    /// responded, because they may not have the write.
     pub fn expire(&mut self) -> Vec<WriteStep> {
         let mut steps = self.end(WriteStep::Fail);
         let waiting = std::mem::take(&mut self.waiting);
@@ -196,17 +207,17 @@ impl Write {
         steps
     }
 
-    /// Homes that have it on disk.
+    /// Returns the primaries that have persisted the write.
     pub fn acked(&self) -> &BTreeSet<Uid> {
         &self.acked
     }
 
-    /// Fallbacks that have it on disk, with a hint, and for whom.
+    /// Returns the fallbacks that have persisted a hint, and the primary that each replaces.
     pub fn hinted(&self) -> &SmallMap<Uid, Uid> {
         &self.hinted
     }
 
-    /// Whether nothing more can come of it: ended, and no acknowledgement outstanding.
+    /// Returns whether the write has ended and has no outstanding acknowledgements.
     pub fn is_over(&self) -> bool {
         self.ended && self.waiting.is_empty()
     }
@@ -217,7 +228,7 @@ impl Write {
         self.waiting.insert(self.spec.coordinator, stands_in_for);
         for home in self.spec.homes.clone() {
             if Some(home) == stands_in_for {
-                // the coordinator keeps it
+                // the coordinator stores the hint for this primary
             } else if self.spec.down.contains(&home) {
                 steps.extend(self.stand_in(home));
             } else if home != self.spec.coordinator {
@@ -270,9 +281,9 @@ mod tests {
         let (mut write, steps) = Write::start(spec(2, Mode::Sloppy, &[], &[])).unwrap();
         assert_eq!(steps, [WriteStep::Send(B), WriteStep::Send(C)]);
         assert_eq!(write.ack(C), []);
-        assert_eq!(write.ack(C), [], "one node counts once");
+        assert_eq!(write.ack(C), [], "a duplicate acknowledgement should not count");
         assert_eq!(write.ack(A), [WriteStep::Answer]);
-        assert!(!write.is_over(), "the third replica is still waited for");
+        assert!(!write.is_over(), "the third replica should still be outstanding");
         assert_eq!(write.ack(B), []);
         assert!(write.is_over());
     }
@@ -286,7 +297,7 @@ mod tests {
     #[test]
     fn sloppy_sends_to_a_fallback_in_place_of_a_home_that_is_down() {
         let (mut write, steps) = Write::start(spec(2, Mode::Sloppy, &[B, C], &[F])).unwrap();
-        // There is one fallback: the other home's hint is kept here.
+        // There is only one fallback, so the coordinator stores the hint for the other primary.
         assert_eq!(steps, [WriteStep::SendHinted { to: F, home: B }, WriteStep::KeepHint(C)]);
         write.ack(A);
         assert_eq!(write.ack(F), [WriteStep::Answer]);
@@ -313,7 +324,7 @@ mod tests {
         assert_eq!(write.ack(A), []);
         assert_eq!(write.ack(B), [WriteStep::Answer]);
         assert!(write.hinted().is_empty());
-        // And one that says nothing until the deadline.
+        // A primary that does not respond before the deadline also gets a hint.
         let (mut write, _) = Write::start(spec(2, Mode::Sloppy, &[], &[])).unwrap();
         write.ack(A);
         assert_eq!(write.ack(B), [WriteStep::Answer]);
@@ -327,11 +338,12 @@ mod tests {
         assert_eq!(steps, [WriteStep::Send(B), WriteStep::KeepHint(C)]);
         write.ack(A);
         assert_eq!(write.fail(B), [WriteStep::KeepHint(B), WriteStep::Fail]);
-        assert_eq!(write.is_back(B), [], "it was asked, and failed");
+        assert_eq!(write.is_back(B), [], "B already received the write and failed");
         assert_eq!(write.is_back(C), [WriteStep::Send(C)]);
-        assert_eq!(write.is_back(C), [], "it is sent the object once");
+        assert_eq!(write.is_back(C), [], "the object should be sent only once");
         assert_eq!(write.ack(C), [WriteStep::Answer]);
-        // One that cannot help enough leaves it failed; one after the answer changes nothing.
+        // The write stays failed if the returning primary cannot complete the quorum. A primary
+        // that returns after the response does not change the result.
         let (mut write, _) = Write::start(spec(3, Mode::Sloppy, &[C], &[F])).unwrap();
         assert_eq!(write.fail(B), [WriteStep::KeepHint(B), WriteStep::Fail]);
         assert_eq!(write.is_back(C), [WriteStep::Send(C), WriteStep::Fail]);
@@ -346,7 +358,8 @@ mod tests {
         let mut spec = spec(1, Mode::Sloppy, &[A, B, C], &[F]);
         spec.coordinator = Uid(99);
         let (mut write, steps) = Write::start(spec.clone()).unwrap();
-        // For the first home itself; for the second the other fallback, and for the third itself.
+        // The coordinator replaces the first primary, and the other fallback replaces the second.
+        // The coordinator also stores a hint for the third.
         assert_eq!(steps, [WriteStep::SendHinted { to: F, home: B }, WriteStep::KeepHint(C)]);
         assert_eq!(write.ack(Uid(99)), [WriteStep::Answer]);
         assert!(write.acked().is_empty() && write.hinted().contains_key(&Uid(99)));
@@ -370,7 +383,7 @@ mod tests {
         let (mut write, steps) = Write::start(spec.clone()).unwrap();
         assert_eq!(steps, [WriteStep::Send(B), WriteStep::Send(C), WriteStep::Send(F)]);
         assert_eq!(write.ack(A), []);
-        assert_eq!(write.ack(B), [], "two of the first, one of the second");
+        assert_eq!(write.ack(B), [], "the second set has only one acknowledgement");
         assert_eq!(write.ack(F), [WriteStep::Answer]);
 
         let (mut write, _) = Write::start(spec.clone()).unwrap();
@@ -379,16 +392,16 @@ mod tests {
         assert_eq!(
             write.fail(F),
             [WriteStep::KeepHint(F), WriteStep::Fail],
-            "one of the second is left"
+            "only one replica of the second set remains"
         );
 
         spec.down = [C, F].into();
         assert_eq!(Write::start(spec.clone()).unwrap_err(), TooFewUp { up: 1, needed: 2 });
-        // A fallback counts in the sets of whom it stands in for.
+        // A fallback counts in the sets of the primary that it replaces.
         (spec.mode, spec.down, spec.fallbacks) = (Mode::Sloppy, [F].into(), vec![Uid(10)]);
         let (mut write, _) = Write::start(spec).unwrap();
         write.ack(Uid(10));
-        assert_eq!(write.ack(A), [], "not in the first set");
+        assert_eq!(write.ack(A), [], "the fallback should not count in the first set");
         assert_eq!(write.ack(C), [WriteStep::Answer]);
     }
 
@@ -400,7 +413,7 @@ mod tests {
             [WriteStep::Fail, WriteStep::KeepHint(B), WriteStep::KeepHint(C)]
         );
         assert_eq!(write.expire(), []);
-        assert_eq!(write.ack(B), [], "an ack after the end changes nothing");
+        assert_eq!(write.ack(B), [], "a late acknowledgement should change nothing");
     }
 
     proptest! {
@@ -465,8 +478,8 @@ mod tests {
             steps.extend(write.expire());
             let of = |end| steps.iter().filter(|step| **step == end).count();
             (ends, answers) = (ends + of(WriteStep::Answer) + of(WriteStep::Fail), answers + of(WriteStep::Answer));
-            prop_assert!((1..=1 + returned).contains(&ends), "{} ends, {} came back", ends, returned);
-            prop_assert!(answers <= 1, "a client is answered once");
+            prop_assert!((1..=1 + returned).contains(&ends), "the write ended {} times with {} returning primaries", ends, returned);
+            prop_assert!(answers <= 1, "the client should get at most one success response");
         }
     }
 }

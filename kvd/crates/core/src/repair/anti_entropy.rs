@@ -1,5 +1,6 @@
-//! One comparison of two replicas, step by step: from the spans they share down to the leaves that
-//! differ, and from two lists of a leaf's digests to the keys that do.
+//! The steps of one anti-entropy round between two replicas. The round descends from their shared
+//! spans to the Merkle leaves that differ, and then compares the digests in those leaves to find
+//! the divergent keys.
 
 use crate::id::{KeyspaceId, Uid};
 use crate::key::Key;
@@ -9,17 +10,18 @@ use bytes::Bytes;
 use proto_base::token::Token;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Spans asked for at once, at most.
+/// The maximum number of spans in one request.
 pub const SPANS_MAX: usize = 4096;
 
-/// Of spans that differ, so many are cut at once: their parts fit one question.
+/// The number of differing spans that are split at once, chosen so that their parts fit in one
+/// request.
 const CUT_MAX: usize = SPANS_MAX / merkle::FAN_OUT as usize;
 
-/// Keys found unlike that are remembered, each by its place.
+/// The maximum number of divergent keys that are tracked individually.
 const UNLIKE_MAX: usize = 1024;
 
-/// The leaves of the partitions of which both are replicas, in keyspaces of `n` copies: ascending,
-/// each once.
+/// Returns the leaf spans of the partitions that both nodes replicate, for replication factor `n`.
+/// The spans are in ascending order without duplicates.
 pub fn shared(layout: &Layout, n: u8, one: Uid, other: Uid) -> Vec<Span> {
     let (Some(one), Some(other)) = (layout.slot(one), layout.slot(other)) else {
         return Vec::new();
@@ -33,19 +35,20 @@ pub fn shared(layout: &Layout, n: u8, one: Uid, other: Uid) -> Vec<Span> {
         .filter(both)
         .map(|partition| Span::of_partition(partition, partitions))
         .collect();
-    spans.dedup(); // more partitions than leaves
+    spans.dedup(); // several partitions may share one leaf
     spans
 }
 
-/// What a comparison of many partitions leaves unlike. One key that cannot be mended, or one set of
-/// partitions that is closed meanwhile, says nothing of the others.
+/// The divergence that remains after an anti-entropy round over many partitions. It is tracked in
+/// detail so that one unrepairable key, or one set of partitions that closes during the round, does
+/// not affect the result for the others.
 #[derive(Debug)]
 pub struct Unlike<Work: Ord> {
-    /// Keys, by their places.
+    /// The keyspace and token of each divergent key.
     keys: BTreeSet<(KeyspaceId, Token)>,
-    /// Whether there are more than are remembered.
+    /// Whether there are more divergent keys than `keys` can hold.
     is_full: bool,
-    /// What could not be compared at all.
+    /// The units of work that could not be compared at all.
     works: BTreeSet<Work>,
 }
 
@@ -56,7 +59,7 @@ impl<Work: Ord> Default for Unlike<Work> {
 }
 
 impl<Work: Ord> Unlike<Work> {
-    /// A key is.
+    /// Records a divergent key.
     pub fn add_key(&mut self, keyspace: KeyspaceId, token: Token) {
         match self.keys.len() < UNLIKE_MAX {
             true => _ = self.keys.insert((keyspace, token)),
@@ -64,12 +67,14 @@ impl<Work: Ord> Unlike<Work> {
         }
     }
 
-    /// All of this may be.
+    /// Records a unit of work that could not be compared, so that any of its partitions may
+    /// diverge.
     pub fn add_work(&mut self, work: Work) {
         self.works.insert(work);
     }
 
-    /// Whether a partition, of 2^`bits`, that was compared as part of `work` is all equal.
+    /// Returns whether a partition, one of 2^`bits`, that was compared as part of `work` is in
+    /// sync.
     pub fn is_level(
         &self,
         work: &Work,
@@ -93,25 +98,25 @@ impl<Work: Ord> Unlike<Work> {
     }
 }
 
-/// The way down to the leaves that differ. Depth first, so that what is still to be looked at stays
-/// small however much differs.
+/// The descent through the Merkle tree to the leaves that differ. It is depth-first, so that its
+/// memory use stays small however many leaves differ.
 #[derive(Debug)]
 pub struct Descent {
-    /// To be asked for; the last first.
+    /// The spans still to be compared, as a stack.
     to_ask: Vec<Span>,
-    /// Differ, and are to be cut; the last first.
+    /// The differing spans still to be split, as a stack.
     to_cut: Vec<Span>,
 }
 
 impl Descent {
-    /// From these spans, ascending and none over another.
+    /// Starts a descent from these spans, which must be ascending and disjoint.
     pub fn new(mut spans: Vec<Span>) -> Self {
         spans.reverse();
         Self { to_ask: spans, to_cut: Vec::new() }
     }
 
-    /// The spans whose sums are to be had of both sides next, ascending, at most [`SPANS_MAX`];
-    /// none: all is compared.
+    /// Returns the next spans whose hashes must be compared, in ascending order and at most
+    /// [`SPANS_MAX`]. Returns an empty list when the descent is complete.
     pub fn ask(&mut self) -> Vec<Span> {
         let mut next = match self.to_cut.is_empty() {
             false => {
@@ -124,7 +129,7 @@ impl Descent {
         next
     }
 
-    /// What became of that: both sides' sums. Returns the leaves that differ.
+    /// Compares both replicas' hashes for the requested spans, and returns the leaves that differ.
     pub fn tell(&mut self, asked: &[Span], ours: &[u128], theirs: &[u128]) -> Vec<u32> {
         let differing = merkle::differing(asked, ours, theirs);
         let (leaves, wider): (Vec<Span>, Vec<Span>) =
@@ -134,20 +139,20 @@ impl Descent {
     }
 }
 
-/// Records of a run, which is compared by one sum: in a leaf that holds a large group a few that differ
-/// must not cost all of it.
+/// The number of records in a run, which is compared by a single hash. Runs keep a few differences
+/// in a leaf with a large key group from requiring a comparison of the whole leaf.
 pub const RUN_RECORDS: usize = 256;
 
-/// Records of a leaf that lie side by side, in the order they are stored in.
+/// A sequence of records that are adjacent in a leaf's storage order.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Run {
-    /// The last of them.
+    /// The key of the last record in the run.
     pub last: Bytes,
-    /// Of their digests, modulo 2^128.
+    /// The sum of the records' digests, modulo 2^128.
     pub sum: u128,
 }
 
-/// The runs that these records make.
+/// Divides these records into runs.
 pub fn runs(records: &[(Bytes, Digest)]) -> Vec<Run> {
     let run = |records: &[(Bytes, Digest)]| Run {
         last: records[records.len() - 1].0.clone(),
@@ -156,11 +161,12 @@ pub fn runs(records: &[(Bytes, Digest)]) -> Vec<Run> {
     records.chunks(RUN_RECORDS).map(run).collect()
 }
 
-/// The part of a leaf that lies after one key and through another; nothing: from its beginning, to its end.
+/// A key range within a leaf, with an exclusive start and an inclusive end. `None` means the start
+/// or the end of the leaf.
 pub type Stretch = (Option<Key>, Option<Key>);
 
-/// The stretches of a leaf of which the other side's runs say something else than our records. They begin
-/// after `after`; if there are no `more` of them, the last run is all that comes.
+/// Returns the key ranges of a leaf in which the peer's runs differ from our records. The runs
+/// start after `after`. If `more` is false, the last run extends to the end of the leaf.
 pub fn differing_runs(
     keyspace: KeyspaceId,
     after: Option<&Key>,
@@ -190,7 +196,7 @@ pub fn differing_runs(
     runs.iter().zip(&sums).enumerate().filter(differs).map(stretch).collect()
 }
 
-/// The keys that one side lacks or both have unlike.
+/// Returns the keys that are missing on one side or have different digests.
 pub fn differing_keys(ours: &[(Bytes, Digest)], theirs: &[(Bytes, Digest)]) -> Vec<Bytes> {
     let map = |side: &[(Bytes, Digest)]| side.iter().cloned().collect::<BTreeMap<_, _>>();
     let (ours, theirs) = (map(ours), map(theirs));
@@ -215,7 +221,7 @@ mod tests {
         assert!(unlike.is_level(&0, one, (6, 9)) && unlike.is_level(&0, one, (4, 8)));
         assert!(unlike.is_level(&0, other, (3, 8)) && !unlike.is_level(&7, other, (3, 8)));
         (0..UNLIKE_MAX as u128).for_each(|at| unlike.add_key(other, Token(at)));
-        assert!(!unlike.is_level(&0, one, (4, 8)), "more than is remembered may be anywhere");
+        assert!(!unlike.is_level(&0, one, (4, 8)), "after an overflow, any partition may have divergent keys");
     }
 
     #[test]
@@ -255,7 +261,7 @@ mod tests {
         assert_eq!(differing("a=1 c=3", "a=1 c=3"), Vec::<Bytes>::new());
         assert_eq!(differing("a=1 b=2 c=3", "a=1 c=4 d=5"), ["b", "c", "d"]);
         assert_eq!(differing("", "z=1"), ["z"]);
-        // Listed in the order of their tokens, not of themselves.
+        // Keys are listed in token order, not in key order.
         assert_eq!(differing("c=3 a=1", "c=3 a=1 b=2"), ["b"]);
     }
 
@@ -291,13 +297,13 @@ mod tests {
                 };
                 found.extend(descent.tell(&asked, &of(&a), &of(&b)));
             }
-            prop_assert_eq!(found.len(), differ.len(), "each once");
+            prop_assert_eq!(found.len(), differ.len(), "each leaf should be reported once");
             prop_assert_eq!(found.into_iter().collect::<BTreeSet<u32>>(), differ);
         }
     }
 
     proptest! {
-        /// Records are numbers; a write is another digest for one.
+        /// Models records as numbers, each with its own digest.
         #[test]
         fn a_difference_is_looked_for_in_its_run_alone(
             common in prop::collection::btree_set(0..5_000_u32, 0..900),

@@ -1,16 +1,21 @@
-//! When a damaged copy is whole again.
+//! Decides when a corrupt copy has been rebuilt.
 //!
-//! A record whose checksum fails held acknowledged writes, and nobody can say which. So it has no
-//! vote in gets, and what is written to it meanwhile leaves a *partial* copy, which has none either.
-//! It is whole once it has the join of so many other copies that none of those writes can be missing.
-//! One that W of N replicas acknowledged, this one among them, is on W-1 of the others, and any
-//! N-W+1 of these have it between them. Copies that have no vote themselves (damaged, partial, of a
-//! node that lost data, of a replica that is not read any more) add what they hold, and do not count.
+//! A record that fails its checksum held acknowledged writes, but it is unknown which ones. It
+//! therefore does not count toward read quorums. A write to it produces a *partial* copy, which
+//! does not count either.
 //!
-//! So many whole copies may not exist: W is 1, or others are damaged too. Then the join of all that
-//! is left has to do. Lost by that is what no other readable copy has: a write that this replica alone
-//! acknowledged, or only replicas whose copies are damaged as well. If nothing is left at all the copy
-//! stays damaged, and a get says so rather than "not found".
+//! The copy is complete again once it has been merged with enough other copies that none of those
+//! writes can be missing. A write that W of N replicas acknowledged, including this one, is on W-1
+//! of the others, so any N-W+1 of the others include it. Copies that do not count toward read
+//! quorums contribute their contents but do not count toward that number. These are corrupt and
+//! partial copies, copies on nodes that lost data, and copies on replicas that no longer serve
+//! reads.
+//!
+//! That many complete copies may not exist, because W is 1 or other copies are corrupt too. The
+//! merge of all remaining copies is then accepted. This loses only writes that no readable copy
+//! has: those acknowledged by this replica alone, or only by replicas whose copies are also
+//! corrupt. If no data remains at all, the copy stays corrupt, and a get reports that instead of
+//! "not found".
 
 use crate::id::{KeyspaceId, LayoutId, Uid};
 use crate::placement::history::History;
@@ -19,29 +24,30 @@ use crate::version::object::Object;
 use proto_base::token::Token;
 use std::collections::BTreeSet;
 
-/// Who else may have what a damaged copy held.
+/// The nodes from which a corrupt copy can be rebuilt.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Others {
-    /// The layout whose replicas count: the one under which the key is read.
+    /// The origin layout of the config under which the key is read.
     pub under: LayoutId,
-    /// Those replicas.
+    /// The other replicas of that config. Only these count toward `needed`.
     pub counted: Vec<Uid>,
-    /// So many of them have every write that was acknowledged.
+    /// The number of those replicas that together hold every acknowledged write.
     pub needed: usize,
-    /// Who may have a copy besides. While copies move the only good one may be with a node that is to
-    /// give it up.
+    /// Other nodes that may have a copy. During rebalancing, the only intact copy may be on a node
+    /// that is about to drop it.
     pub besides: Vec<Uid>,
 }
 
 impl Others {
-    /// Of the copy that `damaged` has of a key; `None`: no layout has its keyspace.
+    /// Returns the sources for rebuilding the copy of a key on node `corrupt`, or `None` if no
+    /// active layout has the keyspace.
     pub fn of(damaged: Uid, history: &History, keyspace: KeyspaceId, token: Token) -> Option<Self> {
         let configs = history.configs(keyspace, token);
         let parties = preference::parties(history, keyspace, token, None)?;
         let read = configs.iter().find(|config| config.origin == parties.under)?;
         let needed = match read.flipped {
             true => (read.members.len() + 1).saturating_sub(read.w.into()),
-            false => usize::MAX, // it may lack what was acknowledged before it
+            false => usize::MAX, // the config may lack writes acknowledged under earlier ones
         };
         let mut counted = parties.read;
         counted.retain(|uid| *uid != damaged);
@@ -58,7 +64,7 @@ impl Others {
     }
 }
 
-/// A damaged copy being healed: it is fed what the others hold.
+/// The state machine that rebuilds a corrupt copy from the copies on other nodes.
 #[derive(Debug)]
 pub struct Healing {
     needed: usize,
@@ -67,26 +73,26 @@ pub struct Healing {
     joined: Object,
 }
 
-/// What can be made of it.
+/// The result of rebuilding a corrupt copy.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Healed {
-    /// With this join it is whole.
+    /// The copy is complete and equal to this merged object.
     Whole(Object),
-    /// Nobody has anything of the key.
+    /// No node has any data for the key.
     Lost,
-    /// These have not said what they hold, and may have what is missing.
+    /// These nodes have not responded and may have the missing writes.
     Waits(BTreeSet<Uid>),
 }
 
 impl Healing {
-    /// Begins with what is left of the copy itself.
+    /// Starts a rebuild from whatever remains of the local copy.
     pub fn new(others: &Others, left: Object) -> Self {
         let silent = others.counted.iter().chain(&others.besides).copied().collect();
         Self { needed: others.needed, whole: 0, silent, joined: left.with_partial(false) }
     }
 
-    /// What another holds, nothing if its copy is damaged too. `counts`: it is a replica that counts,
-    /// and its copy has a vote.
+    /// Merges another node's copy, which is empty if it is corrupt too. `counts` is whether the
+    /// node is a replica of the config that is read and its copy counts toward read quorums.
     pub fn hear(&mut self, from: Uid, copy: &Object, counts: bool) {
         if self.silent.remove(&from) {
             self.joined.merge(copy);
@@ -94,12 +100,12 @@ impl Healing {
         }
     }
 
-    /// Whether no more need be heard.
+    /// Returns whether no further responses are needed.
     pub fn is_enough(&self) -> bool {
         self.whole >= self.needed || self.silent.is_empty()
     }
 
-    /// What can be made of what was heard.
+    /// Returns the result, given the responses received so far.
     pub fn outcome(self) -> Healed {
         match () {
             () if self.whole >= self.needed => Healed::Whole(self.joined),
@@ -168,15 +174,15 @@ mod tests {
         let mut healing = begin();
         healing.hear(A, &write(1), true);
         healing.hear(B, &Object::damaged(), false);
-        assert!(!healing.is_enough(), "who is to give its copy up may have more");
+        assert!(!healing.is_enough(), "the node that is handing off its copy may have more writes");
         healing.hear(C, &write(2), false);
         assert!(healing.is_enough());
         assert!(matches!(healing.outcome(), Healed::Whole(join) if has(&join, 1) && has(&join, 2)));
-        // None of them has anything: that it is absent would be a guess.
+        // No node has any data, but too few complete copies confirm that the key is absent.
         let mut healing = begin();
         [A, B, C].iter().for_each(|uid| healing.hear(*uid, &Object::default(), *uid == A));
         assert_eq!(healing.outcome(), Healed::Lost);
-        // Enough of them know that there was nothing.
+        // Enough complete copies confirm that the key is absent.
         let mut healing = begin();
         [A, B].iter().for_each(|uid| healing.hear(*uid, &Object::default(), true));
         assert_eq!(healing.outcome(), Healed::Whole(Object::default()));
@@ -186,7 +192,7 @@ mod tests {
     fn what_was_written_to_a_damaged_copy_is_part_of_the_join() {
         let left = write(9).with_partial(true);
         let healing = Healing::new(&others(&[], 1, &[]), left);
-        assert_eq!(healing.outcome(), Healed::Whole(write(9)), "the only replica there is");
+        assert_eq!(healing.outcome(), Healed::Whole(write(9)), "the sole replica should keep its own writes");
     }
 
     #[test]
@@ -218,12 +224,13 @@ mod tests {
 
     #[derive(Clone, Debug)]
     enum Event {
-        /// A write that arrives at these.
+        /// A write that reaches the replicas in this bit set.
         Write(u8),
         Damage(usize),
-        /// It tries to heal while these are silent.
+        /// A replica tries to rebuild its copy while the replicas in the bit set are unresponsive.
         Heal(usize, u8),
-        /// A strict get while these are silent, which asks from this one on.
+        /// A strict get that starts at this replica while the replicas in the bit set are
+        /// unresponsive.
         Get(usize, u8),
     }
 
@@ -236,7 +243,7 @@ mod tests {
         ]
     }
 
-    /// N replicas of one key.
+    /// The N replicas of one key.
     struct Replicas {
         copies: Vec<Object>,
         w: usize,
@@ -264,7 +271,8 @@ mod tests {
             }
         }
 
-        /// A get of R = N-W+1, as its machine goes about it; nothing if R cannot be met.
+        /// Runs a get with R = N-W+1 through the read state machine. Returns `None` if R cannot be
+        /// met.
         fn get(&mut self, first: usize, silent: u8) -> Option<Object> {
             let n = self.copies.len();
             let quorum = Quorum { n: n as u8, needed: (n + 1 - self.w) as u8 };
@@ -306,7 +314,8 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(4_000))]
 
-        /// What is acknowledged is in every get with R + W > N, as long as any copy of it can be read.
+        /// Every get with R + W > N returns every acknowledged write that still has a readable
+        /// copy.
         #[test]
         fn no_acknowledged_write_is_missed_whatever_is_damaged_and_healed(
             n in 1usize..=5, w in 1usize..=5, events in prop::collection::vec(event(), 0..40)
@@ -325,7 +334,7 @@ mod tests {
                             acknowledged.push(number as u64);
                         }
                     }
-                    // Where there was nothing, nothing is damaged.
+                    // An empty copy cannot become corrupt.
                     Event::Damage(at) if at < n && !replicas.copies[at].clock().is_empty() => {
                         replicas.copies[at] = Object::damaged();
                     }
@@ -334,13 +343,13 @@ mod tests {
                         let Some(seen) = replicas.get(first % n, silent) else { continue };
                         for write in &acknowledged {
                             let is_left = replicas.copies.iter().any(|copy| has(copy, *write));
-                            prop_assert!(has(&seen, *write) || !is_left, "{} is missed", write);
+                            prop_assert!(has(&seen, *write) || !is_left, "acknowledged write {} is missing", write);
                         }
                     }
                     _ => {}
                 }
             }
-            // With everybody there nobody stays damaged, but where all is lost.
+            // With all replicas responsive, every copy is rebuilt unless all data is lost.
             for at in 0..n {
                 replicas.heal(at, 0);
             }

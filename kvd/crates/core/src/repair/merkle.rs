@@ -1,10 +1,11 @@
-//! What two replicas compare to find out where they differ, at the cost of the difference
-//! (Merkle trees as in Dynamo, SOSP'07, section 4.7; with leaves that are sums, so that a write
-//! changes one leaf without looking at the others in it).
+//! The hashes that two replicas compare to find their differences, at a cost proportional to the
+//! differences. They form Merkle trees as in Dynamo (SOSP '07, section 4.7), but each leaf is a
+//! sum, so that a write updates its leaf without reading the other records in it.
 //!
-//! The ring is cut into [`LEAVES`] equal spans. A leaf is the sum of the digests of the records in
-//! it, one leaf for each keyspace. The sum of a wider span is that of its leaves, each mixed with
-//! its place, so a tree needs no inner nodes: any span's sum is one walk over its leaves.
+//! The ring is divided into [`LEAVES`] equal spans. A leaf is the sum of the digests of its
+//! records, and each keyspace has its own leaves. The hash of a wider span is the sum of its
+//! leaves, each mixed with its index. The tree therefore needs no inner nodes: the hash of any span
+//! is computed in one pass over its leaves.
 
 use crate::version::object::{Metadata, Object, Outline};
 use crate::version::vector::{Clock, Dot};
@@ -12,31 +13,32 @@ use proto_base::token::Token;
 use siphasher::sip128::{Hasher128, SipHasher13};
 use std::hash::Hasher;
 
-/// A leaf is chosen by so many top bits of the token. Fixed, whatever the number of partitions:
-/// two replicas compare trees under layouts that differ.
+/// The number of leading token bits that select a leaf. It is independent of the number of
+/// partitions, because two replicas may compare trees under different layouts.
 pub const LEAF_BITS: u32 = 18;
 
-/// Leaves of a whole ring.
+/// The number of leaves on the ring.
 pub const LEAVES: u32 = 1 << LEAF_BITS;
 
-/// A span that differs is looked at in so many parts.
+/// The number of parts into which a differing span is split.
 pub const FAN_OUT: u32 = 32;
 
-/// What stands for one record in a comparison: equal digests, equal siblings, clock and metadata. Values
-/// are not looked at, a dot names one value for good; that its bytes are whole is the scrub's
-/// concern. A partial copy is unlike every whole one, and a damaged one is a partial one that holds
-/// nothing: so a comparison finds them.
+/// The hash of one record for anti-entropy. Equal digests mean equal siblings, clock and metadata.
+/// Values are not hashed, because a dot permanently identifies one value and the scrubber verifies
+/// the stored bytes. A partial copy has a different digest from every complete copy, and a corrupt
+/// record counts as an empty partial copy, so anti-entropy finds both.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Digest(pub u128);
 
 impl Digest {
-    /// Of the `object` stored under `stored_key`.
+    /// Computes the digest of the `object` stored under `stored_key`.
     pub fn of(stored_key: &[u8], object: &Object) -> Self {
         let siblings = object.siblings().keys();
         Self::of_parts(stored_key, object.clock(), siblings, object.metadata(), object.is_partial())
     }
 
-    /// The same of one whose values are not at hand.
+    /// Computes the digest from an outline, without needing the values. The result equals that for
+    /// the full object.
     pub fn of_outline(stored_key: &[u8], outline: &Outline, is_partial: bool) -> Self {
         Self::of_parts(stored_key, outline.clock(), outline.dots(), outline.metadata(), is_partial)
     }
@@ -72,78 +74,78 @@ impl Digest {
     }
 }
 
-/// The sum of the records in one leaf.
+/// The aggregate of the records in one leaf.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Leaf {
-    /// Of their digests, modulo 2^128.
+    /// The sum of the records' digests, modulo 2^128.
     pub sum: u128,
-    /// How many they are.
+    /// The number of records.
     pub records: u64,
 }
 
 impl Leaf {
-    /// A record joined it.
+    /// Adds a record to the leaf.
     pub fn add(&mut self, digest: Digest) {
         self.sum = self.sum.wrapping_add(digest.0);
-        self.records = self.records.wrapping_add(1); // of a change the others may have left first
+        self.records = self.records.wrapping_add(1); // in a delta, removals may precede additions
     }
 
-    /// A record left it.
+    /// Removes a record from the leaf.
     pub fn remove(&mut self, digest: Digest) {
         self.sum = self.sum.wrapping_sub(digest.0);
         self.records = self.records.wrapping_sub(1);
     }
 
-    /// Whether it holds nothing.
+    /// Returns whether the leaf has no records.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 }
 
-/// Some leaves that lie side by side.
+/// A range of adjacent leaves.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Span {
-    /// The first.
+    /// The index of the first leaf.
     pub first: u32,
-    /// How many.
+    /// The number of leaves.
     pub leaves: u32,
 }
 
 impl Span {
-    /// The leaf of a token.
+    /// Returns the leaf that contains a token.
     pub fn leaf_of(token: Token) -> Self {
         Self { first: (token.0 >> (128 - LEAF_BITS)) as u32, leaves: 1 }
     }
 
-    /// The leaves of `partition`, one of `partitions`, a power of two. A ring of more partitions
-    /// than leaves has several of them in one.
+    /// Returns the leaves of `partition` on a ring of `partitions` partitions, which must be a
+    /// power of two. If there are more partitions than leaves, several partitions share a leaf.
     pub fn of_partition(partition: u32, partitions: u32) -> Self {
         let first = (u64::from(partition) * u64::from(LEAVES) / u64::from(partitions)) as u32;
         Self { first, leaves: (LEAVES / partitions).max(1) }
     }
 
-    /// A span as it came in a message; nothing if there is no such.
+    /// Validates a span received in a message. Returns `None` if it is empty or out of range.
     pub fn checked(first: u32, leaves: u32) -> Option<Self> {
         let end = first.checked_add(leaves)?;
         (leaves > 0 && end <= LEAVES).then_some(Self { first, leaves })
     }
 
-    /// Its first token.
+    /// Returns the first token of the span.
     pub fn token(self) -> Token {
         Token(u128::from(self.first) << (128 - LEAF_BITS))
     }
 
-    /// One past its last leaf.
+    /// Returns the index one past the last leaf.
     pub fn end(self) -> u32 {
         self.first + self.leaves
     }
 
-    /// Whether it cannot be cut further.
+    /// Returns whether the span is a single leaf.
     pub fn is_leaf(self) -> bool {
         self.leaves == 1
     }
 
-    /// Its parts, [`FAN_OUT`] of them or as many as it has leaves.
+    /// Splits the span into [`FAN_OUT`] parts, or into single leaves if it has fewer.
     pub fn parts(self) -> impl Iterator<Item = Self> {
         let width = self.leaves.div_ceil(FAN_OUT).max(1);
         (self.first..self.end())
@@ -151,7 +153,7 @@ impl Span {
             .map(move |first| Self { first, leaves: width.min(self.end() - first) })
     }
 
-    /// Tokens in it: the first and the last.
+    /// Returns the first and last tokens of the span.
     pub fn tokens(self) -> (Token, Token) {
         let start = |leaf: u32| u128::from(leaf) << (128 - LEAF_BITS);
         let last = match self.end() {
@@ -162,8 +164,8 @@ impl Span {
     }
 }
 
-/// The sums of `spans`, which ascend and do not overlap, from the leaves that are not empty, also
-/// ascending.
+/// Computes the hashes of `spans` from the non-empty leaves. Both must be in ascending order, and
+/// the spans must not overlap.
 pub fn sums(spans: &[Span], leaves: impl IntoIterator<Item = (u32, Leaf)>) -> Vec<u128> {
     let mut sums = vec![0_u128; spans.len()];
     for (place, leaf) in leaves {
@@ -178,8 +180,8 @@ pub fn sums(spans: &[Span], leaves: impl IntoIterator<Item = (u32, Leaf)>) -> Ve
     sums
 }
 
-/// A leaf's share of a wider sum. Mixed with its place, so that records in one leaf too few and in
-/// another too many do not even out.
+/// Returns a leaf's contribution to a span hash. The index is mixed in, so that a record missing
+/// from one leaf cannot cancel out an extra record in another.
 fn mixed(place: u32, leaf: Leaf) -> u128 {
     let mut hasher = SipHasher13::new();
     hasher.write(&place.to_be_bytes());
@@ -188,7 +190,7 @@ fn mixed(place: u32, leaf: Leaf) -> u128 {
     hasher.finish128().as_u128()
 }
 
-/// The spans whose sums are not alike.
+/// Returns the spans whose hashes differ.
 pub fn differing(spans: &[Span], ours: &[u128], theirs: &[u128]) -> Vec<Span> {
     let sums = ours.iter().zip(theirs);
     spans.iter().zip(sums).filter(|(_, (a, b))| a != b).map(|(span, _)| *span).collect()
@@ -208,7 +210,7 @@ mod tests {
         Digest::of(key.as_bytes(), &Object::from_parts(clock, []))
     }
 
-    /// Leaves of records given as (leaf, key number, write).
+    /// Builds leaves from records given as (leaf, key number, write).
     fn leaves(records: &BTreeSet<(u32, u8, u64)>) -> BTreeMap<u32, Leaf> {
         let mut leaves: BTreeMap<u32, Leaf> = BTreeMap::new();
         for (leaf, key, write) in records {
@@ -217,7 +219,8 @@ mod tests {
         leaves
     }
 
-    /// Goes down from the whole ring to the leaves that differ; also says how many sums it took.
+    /// Descends from the whole ring to the leaves that differ. Also returns the number of hashes
+    /// compared.
     fn compare(a: &BTreeMap<u32, Leaf>, b: &BTreeMap<u32, Leaf>) -> (BTreeSet<u32>, usize) {
         let mut spans = vec![Span { first: 0, leaves: LEAVES }];
         let (mut found, mut asked) = (BTreeSet::new(), 0);
@@ -279,7 +282,7 @@ mod tests {
             let expected: BTreeSet<u32> =
                 mine.iter().chain(&theirs).map(|(leaf, ..)| *leaf).collect();
             let (found, asked) = compare(&a, &b);
-            // Four levels of at most 32 parts each, for every leaf that differs.
+            // Each differing leaf costs four levels of at most 32 parts.
             prop_assert!(asked <= 1 + expected.len() * 4 * FAN_OUT as usize);
             prop_assert_eq!(found, expected);
         }
@@ -294,7 +297,7 @@ mod tests {
                 leaf.remove(Digest(u128::from(*key).wrapping_mul(u128::MAX / 7)));
             }
             prop_assert!(leaf.is_empty());
-            // What changes of a leaf is summed up too, and some may leave before others come.
+            // A leaf can also represent a delta, in which removals may precede additions.
             let digest = Digest(keys[0].into());
             leaf.remove(digest);
             leaf.add(digest);

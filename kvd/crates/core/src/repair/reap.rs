@@ -1,16 +1,21 @@
-//! When a tombstone may go.
+//! Decides when a tombstone can be collected.
 //!
-//! Never by a timer alone. It goes once every home of its key, in every open layout, holds the very
-//! same one, and no member keeps a hint for the key: then no copy of what was deleted is left
-//! anywhere. And not at once: a read repair, a hint or a transfer under way may carry one still, so
-//! all members have to say so twice, longer apart than any of these may take. In between the
-//! tombstone stays where it is and covers whatever comes. So time only delays; a member that cannot
-//! be asked stops it for as long as it is away.
+//! A tombstone is never collected on a timer alone. It is collected once every primary replica of
+//! its key, in every active layout, stores that same tombstone and no member holds a hint for the
+//! key. At that point, no stored copy of the deleted value remains.
 //!
-//! What goes on one home some moments before it goes on another may be brought back by a comparison
-//! in between. It is a tombstone that comes back, never what it covers, and it goes the next time.
+//! An in-flight read repair, hint or transfer may still carry such a copy. All members must
+//! therefore confirm these conditions twice, with a grace period in between that is longer than any
+//! of those operations can take. During the grace period, the tombstone stays in place and
+//! supersedes whatever arrives. Time can thus only delay collection, and an unreachable member
+//! blocks it until that member returns.
 //!
-//! In a keyspace with a maximum TTL, each replica removes expired records itself; see [`may_forget`].
+//! If one replica collects a tombstone shortly before another does, anti-entropy may copy it back
+//! in between. Only the tombstone returns, never the value that it superseded, and it is collected
+//! in a later pass.
+//!
+//! In a keyspace with a maximum TTL, each replica removes expired records itself; see
+//! [`can_remove_expired`].
 
 #[cfg(test)]
 mod simulation;
@@ -21,39 +26,41 @@ use crate::repair::merkle::Digest;
 use proto_base::token::Token;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What a member says of a tombstone it is asked about.
+/// A member's response to a tombstone collection query.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Say {
-    /// It holds that very one, all it should hold, and keeps no hint for the key.
+    /// The member stores the same tombstone, has a complete copy, and holds no hint for the key.
     Holds,
-    /// It is no home of the key, and keeps no hint for it.
+    /// The member is not a replica of the key and holds no hint for it.
     Clear,
-    /// It is a home and lacks it, has it unlike, cannot prove its copy, or has no vote.
+    /// The member is a replica, but its copy is missing, different or unverifiable, or the member
+    /// does not count toward read quorums.
     Lacks,
-    /// It keeps a hint for the key.
+    /// The member holds a hint for the key.
     KeepsHint,
 }
 
-/// Why a tombstone has to stay.
+/// The reason a tombstone cannot be collected yet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Stays {
-    /// This member did not say.
+    /// This member did not respond.
     Unheard(Uid),
-    /// This home lacks it.
+    /// This replica does not store the tombstone.
     Lacks(Uid),
-    /// This member keeps a hint for the key.
+    /// This member holds a hint for the key.
     KeepsHint(Uid),
 }
 
-/// The home that sees to the reaping of a key: one of them, so that not all ask, and by the key's
-/// token, so that each sees to its share. Without any one of them nothing can be reaped.
+/// Returns the replica that drives tombstone collection for a key. A single driver avoids duplicate
+/// queries, and choosing it by token spreads the work evenly. No failover is needed, because
+/// collection requires every replica to be up.
 pub fn driver(homes: &BTreeSet<Uid>, token: Token) -> Option<Uid> {
     let turn = token.0 as u64 % (homes.len() as u64).max(1);
     homes.iter().nth(turn as usize).copied()
 }
 
-/// Whether all `members` say that nothing but this tombstone is left of a key with these `homes`,
-/// those of every open layout.
+/// Checks whether all `members` confirm that only this tombstone remains of a key. `primaries` are
+/// the key's replicas in every active layout.
 pub fn judge(
     homes: &BTreeSet<Uid>,
     members: &BTreeSet<Uid>,
@@ -71,28 +78,30 @@ pub fn judge(
     Ok(())
 }
 
-/// Clocks are taken to differ by so much at most, or by the longest ttl if that is shorter.
+/// The assumed maximum clock skew between nodes, unless the keyspace's maximum TTL is shorter.
 const CLOCKS_DIFFER_MS: u64 = 60_000;
 
-/// How far clocks may differ in a keyspace with this longest ttl.
+/// Returns the clock skew that is tolerated in a keyspace with this maximum TTL.
 pub fn clocks_may_differ_ms(ttl_max_ms: u64) -> u64 {
     CLOCKS_DIFFER_MS.min(ttl_max_ms)
 }
 
-/// What a replica reports about a key that one of the replicas wants to remove.
+/// A replica's report on an expired key that one of the replicas wants to remove.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Report {
-    /// The [horizon](crate::version::object::Outline::horizon_ms) of its record; 0 if it has none.
+    /// The [horizon](crate::version::object::Outline::horizon_ms) of the replica's record; 0 if it
+    /// has none.
     pub horizon_ms: u64,
-    /// Whether it holds everything that it acknowledged.
+    /// Whether the replica holds every write that it acknowledged.
     pub votes: bool,
 }
 
-/// Whether a replica may remove its record of a key that has this many `replicas`. The `reports`, its own
-/// included, must have been requested after `now_ms` and under one settled layout.
+/// Returns whether a replica may remove its record of a key that has `replicas` replicas. The
+/// `reports`, its own included, must have been requested after `now_ms` and under one settled
+/// layout.
 ///
-/// The record may be the only evidence that an older version was replaced, so that version must be expired
-/// everywhere and beyond the reach of a touch. The proof is in `docs/protocol.md`.
+/// The record may be the only evidence that an older version was replaced, so that version must be
+/// expired everywhere and beyond the reach of a touch. The proof is in `docs/protocol.md`.
 pub fn may_forget(reports: &[Report], replicas: usize, ttl_max_ms: u64, now_ms: u64) -> bool {
     let voters = reports.iter().filter(|report| report.votes).count();
     let limit_ms = horizon_limit_ms(ttl_max_ms, now_ms, voters == replicas);
@@ -100,39 +109,42 @@ pub fn may_forget(reports: &[Report], replicas: usize, ttl_max_ms: u64, now_ms: 
         && limit_ms.is_some_and(|limit_ms| reports.iter().all(|it| it.horizon_ms <= limit_ms))
 }
 
-/// The latest horizon that [`may_forget`] accepts. A replica that does not report may be the only one with
-/// a touch, which can add one maximum TTL to the life of a version.
+/// Returns the latest horizon that [`can_remove_expired`] accepts. A replica that does not report
+/// may be the only one with a touch, which can extend a version's lifetime by one maximum TTL.
 pub fn horizon_limit_ms(ttl_max_ms: u64, now_ms: u64, all_report: bool) -> Option<u64> {
     forgotten_through(ttl_max_ms, now_ms)?.checked_sub(if all_report { 0 } else { ttl_max_ms })
 }
 
-/// Whether every version that was written before a record expired at `ends_ms` has passed the expiry it was
-/// written with. Where a touch cannot extend a version, this suffices to remove the record.
+/// Returns whether every version that was written before a record expired at `expires_at_ms` has
+/// passed its original expiry time. If a touch cannot extend a version, this is sufficient to
+/// remove the record.
 ///
-/// The result changes at the same eight moments per maximum TTL on all replicas. Otherwise anti-entropy
-/// would copy records back to the replicas that removed them first.
+/// The result changes at the same eight moments per maximum TTL on all replicas. Otherwise
+/// anti-entropy would copy records back to the replicas that removed them first.
 pub fn may_be_forgotten(ends_ms: u64, ttl_max_ms: u64, now_ms: u64) -> bool {
     forgotten_through(ttl_max_ms, now_ms).is_some_and(|last_ms| ends_ms <= last_ms)
 }
 
-/// Whether a record that expired at `ends_ms` is reaped like a tombstone, by agreement of all members.
-/// With a maximum TTL that applies only to a record that is still stored well after [`may_be_forgotten`]
-/// allowed its removal, such as one with a tombstone or a counter reset beside its expired values.
+/// Returns whether a record that expired at `expires_at_ms` is collected like a tombstone, by
+/// agreement of all members. With a maximum TTL, that applies only to a record that is still stored
+/// well after [`is_past_removal_cutoff`] allowed its removal, such as one that has a tombstone or a
+/// counter reset in addition to its expired values.
 pub fn needs_agreement(ends_ms: u64, ttl_max_ms: u64, now_ms: u64) -> bool {
     ttl_max_ms == 0 || may_be_forgotten(ends_ms.saturating_add(ttl_max_ms), ttl_max_ms, now_ms)
 }
 
-/// The last end of a value that may be taken away so; `None`: none may be yet.
+/// Returns the latest expiry time of a record that a replica may remove on its own, or `None` if no
+/// record qualifies yet.
 pub fn forgotten_through(ttl_max_ms: u64, now_ms: u64) -> Option<u64> {
     let step = (ttl_max_ms / 8).max(1);
     let since = now_ms / step * step;
     since.checked_sub(ttl_max_ms + clocks_may_differ_ms(ttl_max_ms))
 }
 
-/// Bytes that what is remembered of one key takes beside the key, about.
+/// The approximate memory overhead of one tracked key, in bytes, excluding the key itself.
 const ENTRY_BYTES: usize = 96;
 
-/// Tombstones of which all members have said once that nothing else is left.
+/// The tombstones that all members have confirmed once and that are now in their grace period.
 #[derive(Debug)]
 pub struct Ripening {
     bytes_max: usize,
@@ -145,28 +157,31 @@ pub struct Ripening {
 struct Waiting {
     digest: Digest,
     since_ms: u64,
-    /// The last walk that came by it.
+    /// The last scan that visited this tombstone.
     walk: u64,
 }
 
 impl Ripening {
-    /// Nothing yet. It remembers about `bytes_max`; what there is no room for has its turn later.
+    /// Creates an empty tracker that uses about `bytes_max` bytes at most. Tombstones that do not
+    /// fit are handled in a later scan.
     pub fn new(bytes_max: usize) -> Self {
         Self { bytes_max, bytes: 0, walk: 0, waiting: BTreeMap::new() }
     }
 
-    /// A walk over all tombstones begins.
+    /// Starts a scan over all tombstones.
     pub fn begin_walk(&mut self) {
         self.walk += 1;
     }
 
-    /// Whether it is any use asking about a key: it is waiting, or there is room for it to wait.
+    /// Returns whether the key is already tracked or there is capacity to track it. If not,
+    /// querying the members about it is pointless.
     pub fn wants(&self, key: &Key) -> bool {
         self.waiting.contains_key(key) || self.bytes + Self::bytes_of(key) <= self.bytes_max
     }
 
-    /// All members say at `now_ms`, on a clock that never steps, that nothing but the tombstone of
-    /// this digest is left: whether they said the same of it `after_ms` ago, or longer.
+    /// Records that all members confirmed the tombstone with this digest at `now_ms`, on a
+    /// monotonic clock. Returns whether they also confirmed the same tombstone at least `after_ms`
+    /// earlier.
     pub fn agreed(&mut self, key: &Key, digest: Digest, now_ms: u64, after_ms: u64) -> bool {
         if let Some(waiting) = self.waiting.get_mut(key) {
             if waiting.digest != digest {
@@ -183,26 +198,28 @@ impl Ripening {
         false
     }
 
-    /// It was reaped, or has to stay: its time begins anew.
+    /// Stops tracking a key because its tombstone was collected or must be kept. Its grace period
+    /// restarts with the next confirmation.
     pub fn forget(&mut self, key: &Key) {
         if self.waiting.remove(key).is_some() {
             self.bytes -= Self::bytes_of(key);
         }
     }
 
-    /// A walk has come to its end: forgets what it did not come by, which is no tombstone any more.
+    /// Ends a scan and stops tracking the keys that it did not visit, which are no longer
+    /// tombstones.
     pub fn end_walk(&mut self) {
         let missed = self.waiting.iter().filter(|(_, waiting)| waiting.walk < self.walk);
         let missed: Vec<Key> = missed.map(|(key, _)| key.clone()).collect();
         missed.iter().for_each(|key| self.forget(key));
     }
 
-    /// How many are waiting.
+    /// Returns the number of tombstones in their grace period.
     pub fn len(&self) -> usize {
         self.waiting.len()
     }
 
-    /// Whether none is.
+    /// Returns whether no tombstones are in their grace period.
     pub fn is_empty(&self) -> bool {
         self.waiting.is_empty()
     }
@@ -255,8 +272,8 @@ mod tests {
         assert_eq!(judge(hint), Err(Stays::KeepsHint(Uid(4))));
     }
 
-    /// Garage #39: a reap while a partition moves, with the old value still on its way to its new
-    /// owner.
+    /// Garage #39: a tombstone is collected during a partition transfer, while the old value is
+    /// still in flight to the new replica.
     #[test]
     fn a_reap_waits_for_the_homes_of_every_open_layout() {
         let (old, new) = (uids(&[1, 2, 3]), uids(&[2, 3, 4]));
@@ -278,7 +295,8 @@ mod tests {
         let ends_ms = 6_000_000;
         assert!(!forgotten(ends_ms, ends_ms + max_ms + 59_999));
         assert!(forgotten(ends_ms, ends_ms + max_ms + 60_000 + max_ms / 8));
-        // Two replicas seldom differ about it: only at an eighth of that time.
+        // Two replicas rarely disagree, because the result changes only at multiples of 1/8 of the
+        // maximum TTL.
         let differ = (0..max_ms).filter(|now| {
             forgotten(ends_ms, ends_ms + max_ms + now)
                 != forgotten(ends_ms, ends_ms + max_ms + now + 1)
@@ -307,12 +325,12 @@ mod tests {
     fn all_have_to_say_so_twice_and_of_the_same_tombstone() {
         let mut ripening = Ripening::new(1000);
         let (k, one, other) = (key("k"), Digest(1), Digest(2));
-        assert!(!ripening.agreed(&k, one, 1_000, 500), "once");
-        assert!(!ripening.agreed(&k, one, 1_499, 500), "too soon");
-        assert!(!ripening.agreed(&k, other, 1_600, 500), "another: from now on");
+        assert!(!ripening.agreed(&k, one, 1_000, 500), "one confirmation should not be enough");
+        assert!(!ripening.agreed(&k, one, 1_499, 500), "the grace period has not elapsed");
+        assert!(!ripening.agreed(&k, other, 1_600, 500), "a different tombstone should restart the grace period");
         assert!(!ripening.agreed(&k, other, 2_000, 500) && ripening.agreed(&k, other, 2_100, 500));
         ripening.forget(&k);
-        assert!(!ripening.agreed(&k, other, 9_000, 500), "from now on");
+        assert!(!ripening.agreed(&k, other, 9_000, 500), "removing the key should restart the grace period");
         ripening.begin_walk();
         ripening.end_walk();
         assert!(ripening.is_empty() && ripening.bytes == 0);

@@ -1,11 +1,12 @@
-//! The token a client carries from a get to its next put: what it has seen, and proof that we
-//! said so. A forged context erases data (it claims that values were seen and superseded), so it
-//! is sealed with a key the cluster is born with and never serves.
+//! The causal context that a client passes from a get to its next put. It records which writes the
+//! client has seen, and proves that the cluster issued it. A forged context could erase data by
+//! claiming that values were seen and superseded, so each context is sealed with a secret that is
+//! generated with the cluster and never exposed.
 //!
-//! version u8 = 1 or 2 · cluster id u128 · key hash u128 · clock · counter · seal u128, big-endian.
-//! Only version 2 has a counter: stage u32 · sum u64 · n u8 · n × (actor u64, position) · version u64 and hash u64
-//! of the older parts, if there are any.
-//! The seal is SipHash-2-4-128 of all before it (Aumasson and Bernstein, 2012).
+//! The encoding is big-endian: version u8 = 1 or 2 · cluster id u128 · key hash u128 · clock ·
+//! counter · seal u128. Only version 2 has a counter: stage u32 · sum u64 · n u8 · n × (actor u64,
+//! position) · version u64 and hash u64 of the older parts, if there are any. The seal is the
+//! SipHash-2-4-128 (Aumasson and Bernstein, 2012) of all preceding bytes.
 
 use crate::id::ClusterId;
 use crate::key::Key;
@@ -26,39 +27,40 @@ const SEAL_BYTES: usize = 16;
 /// The longest context that is accepted, in bytes. Only older releases issue contexts of several KiB.
 pub const CONTEXT_BYTES_MAX: usize = 64 * 1024;
 
-/// Makes and checks contexts of one cluster.
+/// Creates and verifies the causal contexts of one cluster.
 #[derive(Clone)]
 pub struct Sealer {
     cluster: ClusterId,
     secret: [u8; 16],
 }
 
-/// A context that is refused. The text says what to do about it.
+/// The reason a causal context is rejected.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ContextError {
-    /// Cut short, too long, or changed.
-    #[error("the context is damaged or was not made by this cluster")]
+    /// The context is truncated, too long or modified.
+    #[error("the context is corrupt or was not issued by this cluster")]
     Invalid,
-    /// Whole, but it belongs elsewhere.
+    /// The context belongs to a different cluster, keyspace or key.
     #[error("the context belongs to another {0}")]
     Mismatch(&'static str),
-    /// A newer kvd made it.
-    #[error("the context has version {0}, this kvd reads versions {VERSION_PLAIN} to {VERSION}")]
+    /// The context was issued by a newer release of kvd.
+    #[error("unsupported context version {0}: this build supports versions {VERSION_PLAIN} to \
+         {VERSION}")]
     UnknownVersion(u8),
 }
 
 impl Sealer {
-    /// A sealer for `cluster`, under its secret.
+    /// Creates a sealer for `cluster` with the cluster's secret.
     pub fn new(cluster: ClusterId, secret: [u8; 16]) -> Self {
         Self { cluster, secret }
     }
 
-    /// The context that says `clock` was seen of `key`.
+    /// Returns a context that covers the writes to `key` in `clock`.
     pub fn seal(&self, key: &Key, clock: &Clock) -> Vec<u8> {
         self.seal_parts(key, clock, None)
     }
 
-    /// The context for `seen`; no bytes if nothing was seen.
+    /// Returns the sealed form of `seen`, or empty bytes if it covers nothing.
     pub fn seal_seen(&self, key: &Key, seen: &Seen) -> Bytes {
         match seen.is_empty() {
             true => Bytes::new(),
@@ -78,15 +80,17 @@ impl Sealer {
         out
     }
 
-    /// The clock in `context`; see [`Sealer::open_seen`].
+    /// Verifies a context and returns only its clock. See [`ContextSealer::open_context`].
     pub fn open(&self, key: &Key, context: &Bytes) -> Result<Clock, ContextError> {
         self.open_seen(key, context).map(|seen| seen.clock)
     }
 
-    /// What was seen of `key`, according to `context`; empty bytes mean nothing was.
+    /// Verifies a context for `key` and returns its contents. Empty bytes are a valid context that
+    /// covers nothing.
     ///
-    /// Whatever time its counters tell: only this cluster could seal it, so they were minted, and
-    /// a node whose clock is behind must not refuse what the others wrote.
+    /// The timestamps in the context are not checked against the local clock. Only this cluster can
+    /// seal a context, so they are genuine, and a node whose clock is behind must not reject what
+    /// other nodes wrote.
     pub fn open_seen(&self, key: &Key, context: &Bytes) -> Result<Seen, ContextError> {
         if context.is_empty() {
             return Ok(Seen::default());
@@ -99,7 +103,8 @@ impl Sealer {
         }
         let mut body = context.slice(1..context.len() - SEAL_BYTES);
         let mut seal = context.slice(context.len() - SEAL_BYTES..);
-        // Another cluster's seal cannot be checked here; say so rather than "damaged".
+        // Another cluster's seal cannot be verified here, so report the mismatch instead of
+        // corruption.
         if body.get_u128() != self.cluster.0 {
             return Err(ContextError::Mismatch("cluster"));
         }
@@ -153,7 +158,8 @@ fn get_counter(body: &mut Bytes) -> Result<SeenCounter, DecodeError> {
     Ok(SeenCounter { stage, sum, positions, older })
 }
 
-/// Not a secret: only tells keys apart, so an unkeyed hash will do.
+/// Hashes a key to bind a context to it. An unkeyed hash is sufficient, because it only has to
+/// distinguish keys.
 fn key_hash(key: &Key) -> u128 {
     let mut hasher = SipHasher24::new();
     hasher.write(&key.keyspace().0.to_be_bytes());

@@ -1,33 +1,35 @@
-//! Hybrid logical clock (Kulkarni et al., "Logical Physical Clocks", 2014): counters that grow
-//! with the wall clock but never repeat or step back, whatever that clock does.
+//! A hybrid logical clock (Kulkarni et al., "Logical Physical Clocks", 2014). Its counters advance
+//! with the wall clock but never repeat or decrease, whatever the wall clock does.
 //!
-//! Only uniqueness and growth are relied on. The milliseconds inside are for people: the time a
-//! value was written, the age of a write a replica lacks.
+//! Correctness relies only on uniqueness and monotonicity. The embedded milliseconds are for
+//! display, such as the time a value was written or the age of a write that a replica lacks.
 
 use std::fmt;
 
-/// How far ahead of this node's clock a counter it sees may be to be followed, milliseconds. Beyond
-/// it some node's wall clock is or was wrong, and following would spread that to every node.
+/// The maximum amount by which an observed counter may be ahead of the local clock and still
+/// advance it, in milliseconds. A larger offset means that some node's wall clock is or was wrong,
+/// and following it would spread the error to every node.
 pub const DRIFT_MS_MAX: u64 = 10 * 60 * 1000;
 
 const COUNT_BITS: u32 = 16;
 
-/// A reading: 48 bits of Unix milliseconds, then 16 bits that count readings within one.
+/// A hybrid logical clock timestamp: 48 bits of Unix milliseconds, followed by a 16-bit sequence
+/// number within that millisecond.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Counter(pub u64);
 
 impl Counter {
-    /// The first reading of millisecond `ms`.
+    /// Returns the first counter of millisecond `ms`.
     pub fn at_ms(ms: u64) -> Self {
         Self(ms << COUNT_BITS)
     }
 
-    /// The Unix milliseconds inside.
+    /// Returns the counter's time in Unix milliseconds.
     pub fn ms(self) -> u64 {
         self.0 >> COUNT_BITS
     }
 
-    /// Whether a clock that now reads `now_ms` does not follow this.
+    /// Returns whether this counter is more than [`DRIFT_MS_MAX`] ahead of `now_ms`.
     fn is_too_far_ahead(self, now_ms: u64) -> bool {
         self.ms() > now_ms.saturating_add(DRIFT_MS_MAX)
     }
@@ -39,32 +41,32 @@ impl fmt::Debug for Counter {
     }
 }
 
-/// One node's source of counters.
+/// A node's source of unique, increasing counters.
 ///
-/// The ceiling is what makes them unique over restarts: it is persisted before any counter up to
-/// it is used, and a restarted node starts above it.
+/// The ceiling keeps counters unique across restarts. It is persisted before any counter up to it
+/// is used, and a restarted node resumes above it.
 #[derive(Debug)]
 pub struct HybridClock {
     last: Counter,
     ceiling: Counter,
 }
 
-/// How far above the counter just minted the next ceiling is put, milliseconds. It is written once
-/// in so long, with a write that goes to disk anyway.
+/// The distance between a newly generated counter and the next ceiling, in milliseconds. The
+/// ceiling is persisted once per this interval, together with a write that goes to disk anyway.
 const CEILING_STEP_MS: u64 = 10_000;
 
 impl HybridClock {
-    /// A clock that resumes above `ceiling`, the value last persisted.
+    /// Creates a clock that resumes above `ceiling`, the last persisted value.
     pub fn resume(ceiling: Counter) -> Self {
         Self { last: ceiling, ceiling }
     }
 
-    /// A counter above every earlier one and above `seen`, and the new ceiling if it must be
-    /// persisted together with whatever uses the counter.
+    /// Generates a counter greater than every earlier one and than `seen`. Also returns a new
+    /// ceiling if one must be persisted together with the write that uses the counter.
     ///
-    /// A `seen` too far ahead is not followed. Nothing but the time shown for a write depends on
-    /// it: one supersedes another by its context, and a counter is compared with those of its own
-    /// node alone.
+    /// `seen` is ignored if it is too far ahead. That affects only the time displayed for a write,
+    /// because writes supersede each other by context and a counter is compared only with those of
+    /// the same node.
     pub fn mint(&mut self, now_ms: u64, seen: Counter) -> (Counter, Option<Counter>) {
         let followed = !seen.is_too_far_ahead(now_ms.max(self.last.ms()));
         let floor = if followed { self.last.max(seen) } else { self.last }.0 + 1;
@@ -101,7 +103,7 @@ mod tests {
                 persisted = ceiling.unwrap_or(persisted);
                 prop_assert!(counter > last);
                 prop_assert!(counter > seen || seen.is_too_far_ahead(now.max(last.ms())));
-                prop_assert!(counter <= persisted, "used a counter no restart would skip");
+                prop_assert!(counter <= persisted, "a counter above the persisted ceiling could repeat after a restart");
                 last = counter;
             }
         }
@@ -112,12 +114,13 @@ mod tests {
         let mut clock = HybridClock::resume(Counter::default());
         let now = 1_700_000_000_000;
         let (first, _) = clock.mint(now, Counter::at_ms(now + DRIFT_MS_MAX));
-        assert_eq!(first.ms(), now + DRIFT_MS_MAX, "what is near is followed");
+        assert_eq!(first.ms(), now + DRIFT_MS_MAX, "a counter within the drift limit should be followed");
         for far in [Counter::at_ms(now + 3 * DRIFT_MS_MAX), Counter(u64::MAX)] {
             let (second, _) = clock.mint(now, far);
             assert_eq!(second.ms(), first.ms());
         }
-        // A node set back itself goes by what it minted before, not by what its wall clock says.
+        // If the local wall clock is set back, drift is measured from the last generated counter
+        // instead.
         let (third, _) = clock.mint(0, Counter::at_ms(first.ms() + DRIFT_MS_MAX));
         assert_eq!(third.ms(), first.ms() + DRIFT_MS_MAX);
     }

@@ -1,10 +1,11 @@
-//! One key's stored object: its siblings, and the clock of every write they sum up.
+//! The stored object of one key: its siblings, and a clock of all the writes that they reflect.
 //!
-//! A put removes the siblings its context covers, adds one dot, and joins the clocks. Replicas
-//! never append values: they merge whole objects, and a merge keeps a sibling if the other side
-//! has it too or has not seen its dot (the causal-context rule of optimised OR-sets; Almeida et
-//! al., "Scalable and Accurate Causality Tracking for Eventually Consistent Stores", 2014). So a
-//! value is live exactly as long as no put's context covers its dot, on every replica alike.
+//! A put removes the siblings that its context covers, adds one dot, and merges the context into
+//! the clock. Replicas never append values; they merge whole objects. A merge keeps a sibling if
+//! the other side also has it or has not seen its dot. This is the causal context rule of optimized
+//! OR-sets (Almeida et al., "Scalable and Accurate Causality Tracking for Eventually Consistent
+//! Stores", 2014). On every replica, a value is therefore live exactly as long as no put's context
+//! covers its dot.
 
 mod add;
 mod counter;
@@ -41,19 +42,21 @@ use crate::value::Value;
 use crate::version::vector::{Actor, Clock, Dot};
 use bytes::Bytes;
 
-/// Live values a client write may leave on one key. A put that would leave more is refused; it
-/// can only be a client that never sends contexts. Merges and repair are never refused.
+/// The maximum number of live values that a client write may leave on one key. A put that would
+/// exceed it is rejected, which happens only if clients never send contexts. Merges and repairs are
+/// never rejected.
 pub const SIBLINGS_MAX: usize = 128;
 
-/// Bytes of one object that a client put may leave, all siblings together, each as long as its
-/// client sent it. A put that would leave more is refused; merges and repair never are, and
-/// [`proto_base::MESSAGE_BYTES_MAX`] has room for the join of every replica's full object.
+/// The maximum size of an object after a client put, summed over all siblings at their uncompressed
+/// length. A put that would exceed it is rejected. Merges and repairs are never rejected, and
+/// [`proto_base::MESSAGE_BYTES_MAX`] is large enough for the merge of a maximum-size object from
+/// every replica.
 ///
-/// Compressed values count as what they were: stored they take less, but a get shows all of them
-/// restored in one message, and a key whose values did not fit could not be read to be mended.
+/// The uncompressed length counts because a get returns all values decompressed in one message. A
+/// key whose values did not fit could not be read, and so its conflict could not be resolved.
 pub const OBJECT_BYTES_MAX: usize = 32 * 1024 * 1024;
 
-/// One key's siblings and clock, as one replica holds them.
+/// One replica's copy of a key: its siblings, clock and metadata.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Object {
     clock: Clock,
@@ -65,102 +68,103 @@ pub struct Object {
     is_partial: bool,
 }
 
-/// The actor under which this replica coordinates writes of this key. Never learned from a peer,
-/// and void in another incarnation.
+/// The actor under which this replica coordinates writes to a key. It is never copied from a peer
+/// and is invalid in any other incarnation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Mine {
-    /// The life of the node it was minted in.
+    /// The incarnation in which the actor was created.
     pub incarnation: Incarnation,
-    /// The actor.
+    /// The actor's ID.
     pub actor: Actor,
 }
 
-/// What one write left: a value, or the tombstone of a delete.
+/// The result of one write: a value, or the tombstone of a delete.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Record {
     /// The value; `None` for a tombstone.
     pub value: Option<Value>,
-    /// The client's name for the write. Retries share it.
+    /// The request ID of the write, which its retries share.
     pub request: RequestId,
-    /// CRC-32 of key, then value, taken by the coordinator from what the client sent: before it
-    /// was compressed.
+    /// The CRC-32 of the key followed by the value. The coordinator computes it before compression.
     pub checksum: u32,
-    /// In a keyspace where the newest wins, how new it is.
+    /// The write's timestamp in a last-write-wins keyspace; otherwise `None`.
     pub rank: Option<Rank>,
-    /// The expiry that it was written with, in Unix milliseconds. A touch overrides it.
+    /// The expiry time that the value was written with, in Unix milliseconds. A touch overrides it.
     pub ends_ms: Option<u64>,
 }
 
 impl Object {
-    /// An object of these siblings, all of which `clock` must cover.
+    /// Creates an object from a clock and siblings. The clock must cover every sibling.
     pub fn from_parts(clock: Clock, siblings: impl IntoIterator<Item = (Dot, Record)>) -> Self {
         let siblings: SmallMap<Dot, Record> = siblings.into_iter().collect();
-        assert!(siblings.keys().all(|dot| clock.covers(*dot)), "an object has seen its siblings");
+        assert!(siblings.keys().all(|dot| clock.covers(*dot)), "an object's clock must cover its siblings");
         Self { clock, siblings, ..Self::default() }
     }
 
-    /// The encoded request history. Its format belongs to [`crate::paxos`].
+    /// Returns the encoded request history. [`crate::paxos`] defines its format.
     pub fn history(&self) -> &Bytes {
         &self.history
     }
 
-    /// The same object with this request history.
+    /// Returns the object with this request history.
     pub fn with_history(mut self, history: Bytes) -> Self {
         self.history = history;
         self
     }
 
-    /// The touches, the counter and the state of actor retirement.
+    /// Returns the object's metadata: touches, the counter and the state of actor retirement.
     pub fn metadata(&self) -> &Metadata {
         &self.metadata
     }
 
-    /// The same object with this metadata, which must come from a copy with the same siblings.
+    /// Returns the object with this metadata, which must come from a copy with the same siblings.
     pub fn with_metadata(mut self, metadata: Metadata) -> Self {
         self.metadata = metadata;
         self
     }
 
-    /// What is left of a copy that was damaged: nothing, and a vote in no quorum.
+    /// Returns the placeholder for a corrupt copy: an empty partial object, which does not count
+    /// toward read quorums.
     pub fn damaged() -> Self {
         Self { is_partial: true, ..Self::default() }
     }
 
-    /// Whether this replica's copy was damaged, and has been written to since: it may lack what it
-    /// held before, and has no vote. Local as [`Object::mine`], and neither given nor taken by a
-    /// merge; see [`crate::repair::heal`].
+    /// Returns whether this copy replaces a corrupt one. It may lack writes that the corrupt copy
+    /// held, so it does not count toward read quorums. Like [`Object::local_actor`], the flag is
+    /// local to the replica and is neither propagated nor cleared by a merge. See
+    /// [`crate::repair::heal`].
     pub fn is_partial(&self) -> bool {
         self.is_partial
     }
 
-    /// The same object, partial or not.
+    /// Returns the object with the partial flag set or cleared.
     pub fn with_partial(mut self, is_partial: bool) -> Self {
         self.is_partial = is_partial;
         self
     }
 
-    /// The clock: which writes this object sums up.
+    /// Returns the clock of the writes that this object reflects.
     pub fn clock(&self) -> &Clock {
         &self.clock
     }
 
-    /// Every sibling, tombstones included, in dot order.
+    /// Returns all siblings, including tombstones, in dot order.
     pub fn siblings(&self) -> &SmallMap<Dot, Record> {
         &self.siblings
     }
 
-    /// The actor this replica last coordinated under.
+    /// Returns the actor under which this replica last coordinated a write.
     pub fn mine(&self) -> Option<Mine> {
         self.mine
     }
 
-    /// The same object as this replica's own: `mine` is local and does not travel.
+    /// Returns the object with this local actor. The local actor is never sent to other nodes.
     pub fn with_mine(mut self, mine: Option<Mine>) -> Self {
         self.mine = mine;
         self
     }
 
-    /// Whether both hold the same siblings and metadata and have seen the same writes.
+    /// Returns whether both copies have the same siblings, metadata and clock.
     pub fn agrees_with(&self, other: &Self) -> bool {
         self.clock == other.clock
             && self.siblings.keys().eq(other.siblings.keys())
@@ -199,7 +203,8 @@ impl Object {
             }
         }
         self.clock.join(&other.clock);
-        // With an equal clock no sibling can have come, only gone.
+        // If the clock is unchanged, siblings can only have been removed, so comparing their number
+        // is sufficient.
         before != (self.clock.clone(), self.siblings.len())
     }
 

@@ -1,4 +1,4 @@
-//! Deduplication, with and without a request history, and the leases of counters.
+//! Tests for request deduplication, with and without a request history, and for counter leases.
 
 use super::super::history::{REFUSALS_MAX, WRITES_MAX};
 use super::*;
@@ -19,7 +19,7 @@ impl Key {
         Self { register: Register::default(), proposer }
     }
 
-    /// Decides a request, and passes the new state through its encoding.
+    /// Applies a request and round-trips the new state through its encoding.
     fn apply(&mut self, change: &Change) -> Done {
         self.proposer.ballot = Ballot { time: self.proposer.ballot.time + 1, tag: 1 };
         let applied = change.apply_after(&self.proposer, &self.register, |_| 0);
@@ -118,7 +118,7 @@ fn a_refusal_decided_by_a_retry_outlasts_other_traffic() {
     }
     assert_eq!(key.apply(&retry(&holder)), held, "refusals do not evict writes");
     key.apply(&write(id(1, 2), None, Condition::None));
-    assert_eq!(key.apply(&contender), Done::Otherwise, "the delayed first attempt");
+    assert_eq!(key.apply(&contender), Done::Otherwise, "the delayed first attempt should also fail");
     assert!(key.register.value().is_none());
 }
 
@@ -150,7 +150,7 @@ fn a_retry_across_the_upgrade_is_not_applied_again() {
     key.proposer.keeps_history = true;
     assert_eq!(key.sum(&retry(&add(id(2, 1)))), Ok(2));
     assert_eq!(key.sum(&add(id(3, 1))), Ok(3));
-    assert_eq!(key.sum(&retry(&add(id(1, 1)))), Err(Done::Forgotten), "its sum is not recorded");
+    assert_eq!(key.sum(&retry(&add(id(1, 1)))), Err(Done::Forgotten), "the client table should not record the sum");
     key.proposer.keeps_history = false; // a node that has not yet learned of the activation
     assert_eq!((key.sum(&add(id(4, 1))), key.sum(&add(id(3, 1)))), (Ok(4), Ok(3)));
 }
@@ -160,7 +160,7 @@ fn a_second_round_is_unknown_only_if_the_first_may_have_been_forgotten() {
     for keeps_history in [false, true] {
         let mut before = Key::new(keeps_history);
         (1..100).for_each(|client| _ = before.apply(&add(id(client, 0))));
-        // The first round was decided, or it was not.
+        // Cover both cases: the first round was decided, and it was not.
         for first in [100, 101] {
             for others in 0..2 * WRITES_MAX as u64 {
                 let mut key = before.clone();
@@ -207,8 +207,8 @@ fn an_add_restarts_the_ttl_only_below_level_4() {
     assert_eq!([30, 40].map(|now_ms| expiry_after_add(&mut key, now_ms)), [1020, 1020]);
 }
 
-/// A random sequence of operations, compared with a model that numbers the leases. Expiry
-/// proposals and proposers' deadlines name any lease that ever existed, as delayed ones do, and the
+/// Compares a random sequence of operations with a model that numbers the leases. To simulate
+/// delays, expiry proposals and proposers' deadlines may refer to any lease that ever existed. The
 /// wall clock jumps in both directions.
 #[test]
 fn a_lease_outlasts_adds_and_expires_only_its_own_window() {
@@ -217,7 +217,7 @@ fn a_lease_outlasts_adds_and_expires_only_its_own_window() {
         let mut key = Key::new(true);
         key.proposer.keeps_ttl_origin = true;
         let (mut leases, mut adds) = (Vec::<Lease>::new(), Vec::new());
-        // The sum, and the index of its lease.
+        // The model holds the counter's value and the index of its lease.
         let mut model: Option<(i64, Option<usize>)> = None;
         for (client, (operation, age, ttl_ms, now_ms)) in (1..).zip(steps) {
             let (request, named) = (id(client, 1), leases.len().checked_sub(1 + age));

@@ -1,4 +1,4 @@
-//! The configs of one partition, and what is to be done for them.
+//! The replica configs of one partition, and the transition steps that nodes must perform for them.
 
 use super::{Bits, History, Mark, Marks, Parts};
 use crate::id::{KeyspaceId, LayoutId, Uid};
@@ -7,132 +7,141 @@ use proto_base::token::Token;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Replicas of a partition of a keyspace, with R and W, and how far they have come.
+/// The replica set, R and W of one partition of a keyspace, together with the progress of its
+/// transition.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Config {
-    /// The layout that began it, by which it is known.
+    /// The layout that introduced this config, which also identifies it.
     pub origin: LayoutId,
-    /// Its replicas, as in the layout's row.
+    /// The replicas, in the order of the layout's table row.
     pub members: Vec<Uid>,
-    /// Answers a read waits for.
+    /// The number of responses that a read waits for.
     pub r: u8,
-    /// Acknowledgements a write waits for.
+    /// The number of acknowledgements that a write waits for.
     pub w: u8,
-    /// Of its replicas, those that hold all that was written before.
+    /// The replicas that hold all writes made under earlier configs.
     pub synced: Vec<Uid>,
-    /// Of its replicas, those that are not read under it any more.
+    /// The replicas that no longer serve reads under this config.
     pub closed: Vec<Uid>,
-    /// Of its replicas, those that are dead and removed.
+    /// The replicas that were removed as dead.
     pub lost: Vec<Uid>,
-    /// Whether it may be read.
+    /// Whether reads may use this config.
     pub flipped: bool,
-    /// Whether it need not be heeded any more: too few are left to be read from.
+    /// Whether requests may ignore this config, because too few of its replicas still serve reads.
     pub certified: bool,
-    /// Whether nothing was before it.
+    /// Whether this config has no predecessor.
     initial: bool,
-    /// Whether it is of a settled layout: then all its replicas have all.
+    /// Whether this config belongs to a settled layout, in which case all its replicas are
+    /// complete.
     settled: bool,
-    /// Configs below it, as bits of their positions.
+    /// The configs that precede this one, as a bit set of their positions.
     below: Bits,
 }
 
 impl Config {
-    /// N.
+    /// Returns the replication factor, N.
     pub fn n(&self) -> u8 {
         self.members.len() as u8
     }
 
-    /// Acknowledgements a write has to have here, given who is lost.
+    /// Returns the number of acknowledgements that a write needs in this config: `requested`,
+    /// capped at the number of replicas that are not lost.
     pub fn write_quorum(&self, asked: u8) -> u8 {
         asked.min((self.members.len() - self.lost.len()) as u8)
     }
 
-    /// Whether nothing was before it.
+    /// Returns whether this config has no predecessor.
     pub fn is_initial(&self) -> bool {
         self.initial
     }
 
-    /// Whether it is below `other`, one of these too.
+    /// Returns whether this config precedes `other`. Both must be elements of `all`.
     pub fn is_below(&self, other: &Self, all: &[Self]) -> bool {
         let at = all.iter().position(|config| config.origin == self.origin);
         at.is_some_and(|at| other.below >> at & 1 == 1)
     }
 
-    /// Replicas that may be read under it.
+    /// Returns the replicas that still serve reads under this config.
     pub fn readable(&self) -> impl Iterator<Item = Uid> {
         let off = |uid: &Uid| self.closed.contains(uid) || self.lost.contains(uid);
         self.members.iter().copied().filter(move |uid| !off(uid))
     }
 
-    /// Whether this replica holds all that was written before.
+    /// Returns whether the replica holds all writes made under earlier configs.
     pub fn has_all(&self, uid: Uid) -> bool {
         self.initial || self.settled || self.synced.contains(&uid)
     }
 
-    /// Whether so many are synced that every R of those left meet one: W, or all that are left. Who
-    /// is lost counts for W, since what is flipped stays so, but not for all.
+    /// Returns whether enough replicas are synced that every read quorum includes one of them. That
+    /// requires W synced replicas, or all that are not lost. A replica that synced before it was
+    /// lost still counts toward W, because a readable config must stay readable.
     fn has_enough_synced(&self) -> bool {
         let is_off = |uid: &Uid| self.synced.contains(uid) || self.lost.contains(uid);
         self.synced.len() >= self.w.into() || self.members.iter().all(is_off)
     }
 
-    /// Of how many replicas another must have all, to have every write that W of these have.
+    /// Returns N - W + 1, the number of replicas to synchronize with in order to obtain every write
+    /// that W replicas acknowledged.
     fn whole_quorum(&self) -> usize {
         (self.members.len() + 1).saturating_sub(self.w.into())
     }
 
-    /// The same, or all that are left.
+    /// Returns N - W + 1, capped at the number of replicas that are not lost.
     fn sync_quorum(&self) -> usize {
         self.whole_quorum().min(self.members.len() - self.lost.len())
     }
 }
 
-/// A partition, of 2^[`History::bits`], of a keyspace.
+/// A keyspace and one of its 2^[`History::partition_bits`] partitions.
 pub type Part = (KeyspaceId, u32);
 
-/// Whether a coordinator's view of a partition will do.
+/// The result of checking a coordinator's view of a partition against this node's.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Coverage {
-    /// It knows all that counts.
+    /// The coordinator knows every active config.
     Known,
-    /// Something counts that it does not know, or counts no more.
+    /// The coordinator is missing an active config, or uses one that is no longer active.
     Stale,
-    /// It knows a layout that this node does not.
+    /// The coordinator knows a layout that this node does not.
     Ahead,
 }
 
-/// A copy that a node has to bring level before it counts.
+/// A partition that a node must synchronize before it counts as synced in a config.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SyncTask {
-    /// The keyspace.
+    /// The keyspace to synchronize.
     pub keyspace: KeyspaceId,
-    /// The partition, of 2^`bits`.
+    /// The partition to synchronize, out of 2^`bits`.
     pub partition: u32,
-    /// How fine the ring was cut when this was found out: it may be cut finer by the time it is done.
+    /// The number of partition bits when the task was created. Partitions may be split before the
+    /// task completes.
     pub bits: u32,
-    /// The config it is for.
+    /// The origin of the config that this task is for.
     pub origin: LayoutId,
-    /// The config it is level with.
+    /// The origin of the config to synchronize from.
     pub under: LayoutId,
-    /// Replicas of that which it compares with, as long as they are alive, itself perhaps among them.
+    /// The replicas of the source config, possibly including this node. The node synchronizes with
+    /// all of them that are alive.
     pub candidates: Vec<Uid>,
-    /// With how many of them at least, itself counted: who is dead is not waited for beyond that.
+    /// The minimum number of candidates to synchronize with, counting this node. Beyond that
+    /// number, the task does not wait for dead nodes.
     pub needed: usize,
-    /// And what it has to be level with besides: the same keyspace made on two sides of a split has
-    /// two sets of replicas to begin with, and each has what the other lacks.
+    /// Additional configs to synchronize from. A keyspace created on both sides of a network
+    /// partition starts with two replica sets, and each has writes that the other lacks.
     pub also: Vec<Source>,
-    /// It held nothing of the partition: a copy is quicker than a comparison.
+    /// Whether the node held no data for the partition, in which case a bulk transfer is faster
+    /// than anti-entropy.
     pub is_new: bool,
 }
 
-/// A config that a copy is level with.
+/// A config that a replica must synchronize from.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Source {
-    /// The layout that began it.
+    /// The layout that introduced the config.
     pub under: LayoutId,
-    /// Replicas of it which are compared with, who asks perhaps among them.
+    /// The replicas to synchronize with, possibly including this node.
     pub candidates: Vec<Uid>,
-    /// With how many of them at least, who asks counted.
+    /// The minimum number of candidates to synchronize with, counting this node.
     pub needed: usize,
 }
 
@@ -144,18 +153,19 @@ impl Source {
 }
 
 impl History {
-    /// Every config of a partition of a keyspace that the layouts have: what is below first; the
-    /// last is that of the newest layout, if it has the keyspace.
+    /// Returns every config that the active layouts define for a token of a keyspace, oldest first.
+    /// The last one belongs to the newest layout, if that layout has the keyspace.
     pub fn configs(&self, keyspace: KeyspaceId, token: Token) -> Vec<Config> {
         self.configs_by_layout(keyspace, token).0
     }
 
-    /// The same of partition `partition`, of 2^[`History::bits`].
+    /// Returns the configs of `partition`, which is one of 2^[`History::partition_bits`]
+    /// partitions. See [`History::configs`].
     pub fn configs_of(&self, keyspace: KeyspaceId, partition: u32) -> Vec<Config> {
         self.configs(keyspace, Token::range(partition, self.bits()).0)
     }
 
-    /// And which of them each layout has.
+    /// Returns the configs of a token and, for each layout, the index of its config.
     fn configs_by_layout(
         &self,
         keyspace: KeyspaceId,
@@ -170,8 +180,8 @@ impl History {
         (configs, of_layout)
     }
 
-    /// The config of a partition of which all layouts say the same, with nothing to be done for it.
-    /// By far the most are so: none of them is worth going through everything.
+    /// Returns the single config of a partition on which all layouts agree, or `None` if they
+    /// differ. This is a fast path, because most partitions are not in transition.
     fn only_config(&self, keyspace: KeyspaceId, token: Token) -> Option<Config> {
         let (first, others) = self.layouts.split_first()?;
         let policy = first.keyspace_by_id(keyspace)?;
@@ -188,7 +198,7 @@ impl History {
         all_keep_it.then(|| Config::new(first, policy, slots, 0))
     }
 
-    /// The configs, yet without what nodes have done for them.
+    /// Computes the configs and the index of each layout's config, without the nodes' progress.
     fn lineage(&self, keyspace: KeyspaceId, token: Token) -> (Vec<Config>, Vec<Option<usize>>) {
         let mut configs: Vec<Config> = Vec::with_capacity(1);
         let mut of_layout: Vec<Option<usize>> = Vec::with_capacity(self.layouts.len());
@@ -222,7 +232,7 @@ impl History {
         keyspace: KeyspaceId,
         token: Token,
     ) -> Vec<Config> {
-        // By far the most common: nothing is under way.
+        // Fast path: no transition is in progress.
         if self.layouts.len() == 1 && self.marks.is_empty() {
             return configs;
         }
@@ -246,7 +256,7 @@ impl History {
             config.certified = config.members.iter().filter(gone).count() >= usize::from(config.w)
                 && (!config.closed.is_empty() || config.lost.len() == config.members.len());
         }
-        // What is below a settled one is closed, whoever told.
+        // Every config that precedes a settled one is retired, regardless of which marks are known.
         for above in settled {
             let below = configs[above].below;
             for at in (0..configs.len()).filter(|at| below >> at & 1 == 1) {
@@ -256,14 +266,14 @@ impl History {
         configs
     }
 
-    /// The config that a layout has of a partition.
+    /// Returns the config that `layout` uses for a token.
     fn config_at(&self, layout: LayoutId, keyspace: KeyspaceId, token: Token) -> Option<Config> {
         let at = self.position(layout)?;
         let (mut configs, of_layout) = self.configs_by_layout(keyspace, token);
         Some(configs.swap_remove(of_layout[at]?))
     }
 
-    /// The layout that began that config.
+    /// Returns the origin of the config that `layout` uses for a token.
     fn origin_at(&self, layout: LayoutId, keyspace: KeyspaceId, token: Token) -> Option<LayoutId> {
         let at = self.position(layout)?;
         if let Some(config) = self.only_config(keyspace, token) {
@@ -273,13 +283,13 @@ impl History {
         Some(configs[of_layout[at]?].origin)
     }
 
-    /// Whether a coordinator whose newest layout is `theirs` knows every config of this key that
-    /// this node knows and that still counts. If not, its write does not. `sets`: the layouts that
-    /// began those it goes to.
+    /// Checks whether a coordinator whose newest layout is `theirs` knows every active config of
+    /// this key that this node knows. If it does not, its write must not count toward a quorum.
+    /// `sets` lists the origins of the configs that the coordinator writes to.
     ///
-    /// That a layout is below another does not mean that who knows this one knows that: a merge of
-    /// more is above a merge of less that its maker may never have heard of. So only what `theirs`
-    /// descends from is taken for known, and what is named.
+    /// Knowing a layout does not imply knowing all layouts that precede it: a merge of more changes
+    /// follows a merge of fewer, which its creator may never have seen. Only the ancestors of
+    /// `theirs` and the origins in `sets` are therefore treated as known.
     pub fn covers(
         &self,
         (theirs, sets): (LayoutId, &[LayoutId]),
@@ -294,7 +304,7 @@ impl History {
         };
         let line = self.line(at);
         let known = |config: &Config| {
-            let origin = self.position(config.origin).expect("a config is of a layout that counts");
+            let origin = self.position(config.origin).expect("the origin of a config should be an active layout");
             line >> origin & 1 == 1 || sets.contains(&config.origin)
         };
         let counting = self.configs(keyspace, token);
@@ -302,7 +312,7 @@ impl History {
         if counting.all(known) { Coverage::Known } else { Coverage::Stale }
     }
 
-    /// The layout at `at` and those it descends from, as bits.
+    /// Returns the layout at index `at` and its ancestors, as a bit set.
     fn line(&self, at: usize) -> Bits {
         let (mut line, mut to_visit): (Bits, _) = (1 << at, vec![at]);
         while let Some(at) = to_visit.pop() {
@@ -319,8 +329,8 @@ impl History {
         line
     }
 
-    /// Whether `me` may be read, or compared with, as a replica of the config that layout `under` has
-    /// of this key.
+    /// Checks whether `me` may serve reads and anti-entropy as a replica of the config that layout
+    /// `under` uses for this key.
     pub fn may_read(
         &self,
         me: Uid,
@@ -341,9 +351,9 @@ impl History {
         }
     }
 
-    /// Whether `me` may be compared with for the config that layout `origin` began, as a replica of
-    /// the one that `under` has of this key: it has to know the new one, or might go on
-    /// acknowledging what the new one does not get.
+    /// Checks whether `me`, as a replica of the config that layout `under` uses for this key, may
+    /// be a sync source for the config introduced by `origin`. The node must know the new config.
+    /// Otherwise it could continue to acknowledge writes that the new config never receives.
     pub fn may_compare(
         &self,
         me: Uid,
@@ -357,14 +367,14 @@ impl History {
         }
     }
 
-    // === what a node has to do ===
+    // === Transition steps for a node ===
 
-    /// Copies that `me` has to bring level, and can as far as is known.
+    /// Returns the sync tasks that `me` must perform and, as far as this node knows, can perform.
     pub fn to_sync(&self, me: Uid) -> Vec<SyncTask> {
         self.to_sync_of(me, self.open_parts().iter().copied())
     }
 
-    /// Of these copies, those that `me` has to bring level, and can as far as is known.
+    /// Works like [`History::sync_tasks`], but considers only the given partitions.
     pub fn to_sync_of(&self, me: Uid, parts: impl IntoIterator<Item = Part>) -> Vec<SyncTask> {
         let mut tasks = Vec::new();
         self.each_open_of(parts, |keyspace, partition, configs| {
@@ -383,9 +393,9 @@ impl History {
         tasks
     }
 
-    /// Of the config a task is for, replicas that held nothing of the partition before and are not
-    /// level yet. Until they are, it is better not to flip: whoever gives its copy up then leaves as
-    /// many whole ones as there were.
+    /// Returns the replicas of the task's config that did not hold the partition before and are not
+    /// synced yet. The flip should wait for them, so that the number of complete copies does not
+    /// fall when an old replica drops its copy.
     pub fn newcomers(&self, task: &SyncTask) -> Vec<Uid> {
         let configs = self.configs(task.keyspace, Token::range(task.partition, task.bits).0);
         let held = |uid: &Uid| {
@@ -399,11 +409,12 @@ impl History {
         members.copied().filter(|uid| !held(uid)).collect()
     }
 
-    /// With these copies level: `me` has compared them as their tasks say.
+    /// Returns the history with `me` marked as synced for the completed tasks.
     pub fn with_synced(&self, me: Uid, done: &[SyncTask]) -> Self {
         let mut next = self.clone();
         for task in done {
-            // The config may be another's by now: of a layout below, heard of since.
+            // The config's origin may have changed, if this node has since learned of an earlier
+            // layout.
             let token = Token::range(task.partition, task.bits).0;
             let origin = self.origin_at(task.origin, task.keyspace, token);
             if let Some(origin) = origin.filter(|origin| !self.is_simple(*origin)) {
@@ -413,13 +424,13 @@ impl History {
         next
     }
 
-    /// With everything closed that `me` should no longer be read under, and having said that it
-    /// knows the newest layout; `None`: there is nothing.
+    /// Returns the history after `me` has closed every superseded config and acknowledged the
+    /// newest layout. Returns `None` if there is nothing to change.
     pub fn with_closed(&self, me: Uid) -> Option<Self> {
         self.with_closed_of(me, self.open_parts().iter().copied())
     }
 
-    /// The same among these partitions.
+    /// Works like [`History::with_closed`], but considers only the given partitions.
     pub fn with_closed_of(&self, me: Uid, parts: impl IntoIterator<Item = Part>) -> Option<Self> {
         let (mut next, bits, mut any) = (self.clone(), self.bits(), false);
         self.each_open_of(parts, |keyspace, partition, configs| {
@@ -439,27 +450,27 @@ impl History {
         any.then_some(next)
     }
 
-    /// With `me` having given away all it held.
+    /// Returns the history with `me` marked as having handed off all its data.
     pub fn with_left(&self, me: Uid) -> Self {
         let mut next = self.clone();
         next.left.insert(me, self.head().id());
         next
     }
 
-    /// Whether `me` has said that it knows the newest layout and, if it is no member of that, has
-    /// nothing left.
+    /// Returns whether `me` has acknowledged the newest layout. For a node that is not a member of
+    /// that layout, this means that it has handed off all its data.
     pub fn has_left(&self, me: Uid) -> bool {
         self.left.get(&me) == Some(&self.head().id())
     }
 
-    /// Whether `me` is a replica of this partition in any config that counts.
+    /// Returns whether `me` is a replica of this partition in any active config.
     pub fn holds(&self, me: Uid, keyspace: KeyspaceId, partition: u32) -> bool {
         let configs = self.configs_of(keyspace, partition);
         configs.iter().any(|config| !config.certified && config.members.contains(&me))
     }
 
-    /// The partitions of a keyspace, of 2^[`History::bits`], of which both are replicas in one config
-    /// that counts.
+    /// Returns the partitions of a keyspace, out of 2^[`History::partition_bits`], for which both
+    /// nodes are replicas in the same active config.
     pub fn shared(&self, keyspace: KeyspaceId, one: Uid, other: Uid) -> Vec<u32> {
         let both = |config: &Config| {
             let has = |uid| config.members.contains(&uid) && !config.lost.contains(&uid);
@@ -469,19 +480,21 @@ impl History {
         (0..1 << self.bits()).filter(is_shared).collect()
     }
 
-    /// Whether `me` is a replica of this key in no config that counts, though there are some: what
-    /// it is given of it, and not as a write that names its sets, it may be about to give up.
+    /// Returns whether the key has configs but `me` is not a replica in any active one. Such a node
+    /// may be about to drop any data that it receives for the key, other than through a write that
+    /// names its replica sets.
     pub fn is_foreign(&self, me: Uid, keyspace: KeyspaceId, token: Token) -> bool {
         let configs = self.configs(keyspace, token);
         let has_part = |config: &Config| !config.certified && config.members.contains(&me);
         !configs.is_empty() && !configs.iter().any(has_part)
     }
 
-    /// Whether something from before the newest layout still counts, or somebody has yet to hear
-    /// of it, or to get or to give away what it says.
+    /// Returns whether the newest layout cannot settle yet, because an older config is still active
+    /// or a node has yet to acknowledge the layout, receive data or hand off data.
     ///
-    /// Everybody has to have heard of it: who has not may be of another change that closes what
-    /// this one leaves as it is. Of two settled layouts one is always below the other.
+    /// Every node must acknowledge the layout, because a node that has not may be part of a
+    /// concurrent change that closes a config that this layout keeps. This ensures that settled
+    /// layouts are totally ordered.
     pub(super) fn waits_for_any(&self, parts: impl IntoIterator<Item = Part>) -> bool {
         let mut waits = self.members().iter().any(|it| !self.has_left(it.uid));
         if waits {
@@ -491,7 +504,7 @@ impl History {
             let Some((newest, before)) = configs.split_last() else { return };
             waits |= before.iter().any(|config| !config.certified);
             if self.head().keyspace_by_id(keyspace).is_none() {
-                return; // dropped: nobody needs it
+                return; // the keyspace was dropped, so no replica needs to sync
             }
             let is_synced = |uid: &Uid| newest.synced.contains(uid) || newest.lost.contains(uid);
             waits |= !newest.initial && !newest.members.iter().all(is_synced);
@@ -499,14 +512,14 @@ impl History {
         waits
     }
 
-    /// Every partition of every keyspace of the newest layout.
+    /// Returns every partition of every keyspace in the newest layout.
     pub fn parts(&self) -> impl Iterator<Item = Part> + use<> {
         let keyspaces: Vec<KeyspaceId> = self.head().keyspaces().keys().copied().collect();
         let partitions = 1_u32 << self.bits();
         keyspaces.into_iter().flat_map(move |id| (0..partitions).map(move |at| (id, at)))
     }
 
-    /// Those of them that the layouts have more than one config of.
+    /// Returns the partitions that have more than one config.
     pub fn open_parts(&self) -> &[Part] {
         self.open.get_or_init(|| {
             let is_open = |part: &Part| {
@@ -517,8 +530,8 @@ impl History {
         })
     }
 
-    /// Visits the configs of every partition of every keyspace of the newest layout, where there is
-    /// more than one.
+    /// Calls `visit` with the configs of every partition that has more than one, for each keyspace
+    /// in the newest layout.
     pub fn each_open(&self, visit: impl FnMut(KeyspaceId, u32, &[Config])) {
         self.each_open_of(self.open_parts().iter().copied(), visit);
     }
@@ -548,17 +561,18 @@ impl History {
         });
     }
 
-    // === marks as layouts come and go ===
+    // === Updating marks when layouts are added or dropped ===
 
-    /// Whether nothing is below it to be level with.
+    /// Returns whether the layout has no active predecessor to synchronize from.
     fn is_simple(&self, layout: LayoutId) -> bool {
         self.position(layout).is_some_and(|at| self.below[at] == 0)
     }
 
-    /// Marks by the layouts that now begin their configs: all that there are in a history are so.
+    /// Returns the marks keyed by the current origin of each config. All marks stored in a history
+    /// have this form.
     pub(super) fn normalized(&self, marks: &Marks) -> Marks {
         let mut out = Marks::default();
-        // Many nodes have marks of the same partitions: who began their configs is found out once.
+        // Cache the origins, because many nodes have marks for the same partitions.
         let mut origins: BTreeMap<(LayoutId, KeyspaceId, u32, u32), Option<LayoutId>> =
             BTreeMap::new();
         for ((layout, keyspace, uid), mark) in marks.iter() {
@@ -566,7 +580,7 @@ impl History {
                 continue;
             }
             if self.is_simple(*layout) {
-                // Nothing is below it to be level with.
+                // The layout has no predecessor, so its sync marks are meaningless.
                 let mark = Mark { synced: Parts::default(), closed: mark.closed.clone() };
                 if !mark.closed.is_empty() {
                     out.put((*layout, *keyspace, *uid), &mark);
@@ -591,8 +605,8 @@ impl History {
         out
     }
 
-    /// Marks once the layouts in `gone` are: those of a config that layout `base` still has are then
-    /// known by `base`.
+    /// Returns the marks that remain after the layouts in `gone` are dropped. Marks for a config
+    /// that layout `base` still uses are keyed by `base`.
     pub(super) fn marks_renamed(&self, base: usize, gone: Bits) -> Marks {
         let root = self.layouts[base].id();
         let mut out = Marks::default();
@@ -602,7 +616,7 @@ impl History {
                 out.put((*layout, *keyspace, *uid), mark);
                 continue;
             }
-            // Only where it is the config that remains.
+            // Keep a mark only for partitions in which its config survives.
             let bits = self.bits();
             for partition in 0..1 << bits {
                 let (synced, closed) =
@@ -620,7 +634,7 @@ impl History {
     }
 }
 
-/// Who is in these slots of a layout.
+/// Returns the IDs of the members in the given slots of a layout.
 fn uids(layout: &Layout, slots: &[u16]) -> impl Iterator<Item = Uid> {
     slots.iter().map(|slot| layout.members()[usize::from(*slot)].uid)
 }
@@ -639,8 +653,8 @@ fn put(
     }
 }
 
-/// From whom `me` may have the config at `at`: of the newest readable config at or below it, if
-/// enough of its replicas are left.
+/// Builds the task with which `me` synchronizes for the config at index `at`. The source is the
+/// newest readable config at or before it that has enough replicas left.
 fn sync_task(
     me: Uid,
     (keyspace, partition, bits): (KeyspaceId, u32, u32),
@@ -652,7 +666,7 @@ fn sync_task(
     let sources: Vec<&Config> =
         sources.map(|one| &configs[one]).filter(|source| source.flipped).collect();
     let has = |source: &&&Config, needed: usize| source.readable().count() >= needed;
-    // One that nothing is lost of, rather than what is left of a newer one.
+    // Prefer a config that still has every acknowledged write over the remains of a newer one.
     let whole = sources.iter().find(|source| has(source, source.whole_quorum()));
     let source = whole.or_else(|| sources.iter().find(|source| has(source, source.sync_quorum())));
     let source = source?;
@@ -706,7 +720,7 @@ impl Config {
         }
     }
 
-    /// Whether a layout says just this.
+    /// Returns whether a layout defines the same replicas, R and W as this config.
     fn is(&self, layout: &Layout, policy: &Keyspace, slots: &[u16]) -> bool {
         (self.r, self.w) == (policy.r, policy.w)
             && self.members.len() == slots.len()

@@ -1,9 +1,9 @@
-//! What nodes have done for the configs that a layout begins.
+//! Records of each node's progress (synced, closed) in the configs that a layout introduces.
 
 use crate::id::{KeyspaceId, LayoutId, Uid};
 use std::collections::BTreeMap;
 
-/// A set of partitions of a ring of 2^bits. The empty set has no bits at all.
+/// A bitmap of partitions on a ring of 2^`bits` partitions. The empty set has no bitmap.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Parts {
     bits: u32,
@@ -11,7 +11,8 @@ pub struct Parts {
 }
 
 impl Parts {
-    /// Of stored or told bytes; `None` if these are not a set of 2^`bits`.
+    /// Decodes a stored or received bitmap. Returns `None` if it is not a valid set of 2^`bits`
+    /// partitions.
     pub fn from_bytes(bits: u32, bytes: &[u8]) -> Option<Self> {
         if bytes.is_empty() {
             return Some(Self::default());
@@ -20,17 +21,17 @@ impl Parts {
         fits.then(|| Self { bits, bytes: bytes.to_vec() })
     }
 
-    /// A bit a partition, lowest first.
+    /// Returns the bitmap, with one bit per partition and the lowest partition first.
     pub fn as_bytes(&self) -> &[u8] {
         &self.bytes
     }
 
-    /// Whether nothing is in it.
+    /// Returns whether the set contains no partitions.
     pub fn is_empty(&self) -> bool {
         self.bytes.iter().all(|byte| *byte == 0)
     }
 
-    /// Whether all of `partition`, of 2^`bits`, is in it.
+    /// Returns whether the set contains all of `partition`, which is one of 2^`bits` partitions.
     pub fn has(&self, bits: u32, partition: u32) -> bool {
         if self.bytes.is_empty() {
             return false;
@@ -46,7 +47,7 @@ impl Parts {
         self.bytes[partition as usize / 8] >> (partition % 8) & 1 == 1
     }
 
-    /// Puts `partition`, of 2^`bits`, into it. Says whether it was not there.
+    /// Inserts `partition`, which is one of 2^`bits` partitions. Returns whether the set changed.
     pub fn insert(&mut self, bits: u32, partition: u32) -> bool {
         if self.has(bits, partition) {
             return false;
@@ -59,7 +60,7 @@ impl Parts {
         true
     }
 
-    /// The same of a ring cut at least so fine; the empty set stays as it is.
+    /// Returns the same set with at least 2^`bits` partitions. The empty set is returned unchanged.
     pub fn refined(&self, bits: u32) -> Self {
         let mut fine = self.clone();
         if !fine.bytes.is_empty() && bits > 0 {
@@ -68,9 +69,9 @@ impl Parts {
         fine
     }
 
-    /// Cuts the ring at least so fine.
+    /// Splits partitions until there are at least 2^`bits`.
     fn refine(&mut self, bits: u32) {
-        assert!((3..=20).contains(&bits), "a ring has 2^3 to 2^20 partitions");
+        assert!((3..=20).contains(&bits), "a ring must have between 2^3 and 2^20 partitions");
         if self.bytes.is_empty() {
             (self.bits, self.bytes) = (bits, vec![0; 1 << (bits - 3)]);
         }
@@ -95,49 +96,50 @@ impl Parts {
         self.bytes.iter_mut().zip(&other.bytes).for_each(|(ours, theirs)| *ours |= theirs);
     }
 
-    /// How fine the ring is cut.
+    /// Returns the number of partition bits.
     pub fn bits(&self) -> u32 {
         self.bits
     }
 }
 
-/// What one node has done for the configs that one layout begins, in one keyspace.
+/// One node's progress in the configs that one layout introduces for one keyspace.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Mark {
-    /// It holds all that was written before.
+    /// The partitions for which the node holds all writes made under earlier configs.
     pub synced: Parts,
-    /// It is not read there any more.
+    /// The partitions for which the node no longer serves reads under this config.
     pub closed: Parts,
 }
 
-/// Whose, of the configs of which layout, in which keyspace.
+/// The origin layout, keyspace and node that a mark belongs to.
 type MarkKey = (LayoutId, KeyspaceId, Uid);
 
-/// What all nodes have done, as far as known. Only grows.
+/// The known transition progress of all nodes. Marks are only added, never revoked.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Marks {
     all: BTreeMap<MarkKey, Mark>,
 }
 
 impl Marks {
-    /// All of them.
+    /// Iterates over all marks.
     pub fn iter(&self) -> impl Iterator<Item = (&MarkKey, &Mark)> {
         self.all.iter()
     }
 
-    /// Whether there are none.
+    /// Returns whether there are no marks.
     pub fn is_empty(&self) -> bool {
         self.all.is_empty()
     }
 
-    /// Puts in a mark as it was told.
+    /// Merges a mark into the one stored for `key`.
     pub fn put(&mut self, key: (LayoutId, KeyspaceId, Uid), mark: &Mark) {
         let ours = self.all.entry(key).or_default();
         ours.synced.join(&mark.synced);
         ours.closed.join(&mark.closed);
     }
 
-    /// Whose copies of a partition, of 2^`bits`, are marked so for this layout's config.
+    /// Returns the nodes whose mark for this layout and keyspace contains the partition, in the set
+    /// that `which` selects.
     pub(super) fn who(
         &self,
         (layout, keyspace): (LayoutId, KeyspaceId),

@@ -1,57 +1,59 @@
-//! How far the nodes are with what each layout began: one number for an operation, the same wherever
-//! it is asked for, since every node reckons it from what all know and tell each other.
+//! The progress of the transition that each layout started, as one number per operation. All nodes
+//! report the same number, because they compute it from the shared layout history.
 
 use super::{Config, History, LayoutId, Uid};
 use std::collections::BTreeMap;
 
-/// Shares in the whole, by how long things take. For a copy that a node gets: to fetch it, and to
-/// compare it with others.
+/// The relative weights of the steps, based on how long they take. A new replica must fetch its
+/// copy and then compare it with the other replicas.
 const FETCH: u64 = 6;
 const COMPARE: u64 = 2;
 
-/// For every other replica of a set that changes: to compare its copy. And for the old set: to close
-/// it.
+/// Every other replica of a changed set must synchronize its copy, and the old set must be closed.
 const LEVEL: u64 = 1;
 const CLOSE: u64 = 1;
 
-/// Of a hundred, what nodes that leave have to do after all that.
+/// The percentage of the total progress that is reserved for the final handoff by leaving nodes.
 const LEAVE_PERCENT: u64 = 10;
 
-/// How far what one layout began has come.
+/// The progress of the transition that one layout started.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Progress {
-    /// Partitions of keyspaces that go from one set of replicas, or one quorum, to another.
+    /// The number of keyspace partitions whose replica set or quorum changes.
     pub transitions: u64,
-    /// Of those, read from the new one.
+    /// The number of those partitions whose new config is readable.
     pub flipped: u64,
-    /// Of those, with the old one heeded no more.
+    /// The number of those partitions whose old configs are retired.
     pub closed: u64,
-    /// Copies that nodes get.
+    /// The number of partition copies that new replicas must receive.
     pub copies: u64,
-    /// Of those, that they have.
+    /// The number of partition copies that new replicas have received.
     pub copies_done: u64,
-    /// The same of each node.
+    /// The total and received numbers of partition copies, by node.
     pub by_node: BTreeMap<Uid, (u64, u64)>,
-    /// Nodes that leave by it, and of those, that have handed on everything.
+    /// The number of nodes that leave with this layout, and the number of them that have handed off
+    /// all their data.
     pub leavers: (u64, u64),
-    /// What is to be done in all, and what is, by the shares above.
+    /// The total weight of all steps; `done` is the weight of the completed ones.
     work: u64,
     done: f64,
 }
 
 impl Progress {
-    /// Whether every copy is where it is to be and nothing from before counts any more.
+    /// Returns whether all copies have been transferred and all old configs are retired.
     pub fn is_moved(&self) -> bool {
         self.closed == self.transitions && self.copies_done == self.copies
     }
 
-    /// Whether there is nothing left to do for it.
+    /// Returns whether all copies have been transferred and all leaving nodes have handed off their
+    /// data.
     pub fn is_over(&self) -> bool {
         self.is_moved() && self.leavers.0 == self.leavers.1
     }
 
-    /// How far it is, 0 to 1, with all that is to be done after the copying. It never goes back, and
-    /// 1 is for the operation that is over: a little always waits for everybody to have heard of it.
+    /// Returns the progress as a ratio, including the steps that follow the data transfer. The
+    /// ratio never decreases. It is capped at 0.99, because the operation is finished only when
+    /// every node has acknowledged it.
     pub fn ratio(&self) -> f64 {
         let part = |done: f64, all: u64| if all == 0 { 1.0 } else { done / all as f64 };
         let (leave, gone) = self.leavers;
@@ -72,9 +74,10 @@ impl Progress {
         for uid in &config.members {
             let is_new = !below.iter().any(|below| below.members.contains(uid));
             let is_lost = config.lost.contains(uid);
-            // Of one that another has outdone nothing more is fetched.
+            // No more data is fetched for a retired config.
             let is_there = config.synced.contains(uid) || config.certified;
-            // For who is dead nothing is left to do; were it taken out, the rest would be less.
+            // Count a lost node's steps as done. Removing them from the total could make the ratio
+            // decrease.
             self.note(if is_new { COMPARE } else { LEVEL }, is_there || is_lost);
             if is_new {
                 self.note(FETCH, is_there || is_lost);
@@ -95,8 +98,8 @@ impl Progress {
 }
 
 impl History {
-    /// How far everything is that each layout began, in their order. `fetched`: how many of the copies
-    /// that a layout gives a node it has fetched, by its own last word.
+    /// Returns the progress of each active layout, in layout order. `fetched` returns how many of
+    /// the copies that a layout assigns to a node have been fetched, as last reported by that node.
     pub fn progress(&self, fetched: impl Fn(LayoutId, Uid) -> f64) -> Vec<Progress> {
         let mut all = vec![Progress::default(); self.layouts.len()];
         self.each_open(|_, _, configs| {
@@ -111,7 +114,8 @@ impl History {
             let gone =
                 |uid: &&Uid| self.left.get(uid).and_then(|id| self.position(*id)) >= Some(at);
             progress.leavers = (leavers.len() as u64, leavers.iter().filter(gone).count() as u64);
-            // Of those that are there more is known.
+            // Add the copies that are fetched but not yet synced. Synced copies are already
+            // counted.
             for (uid, (all, there)) in &progress.by_node {
                 let fetched = fetched(self.layouts[at].id(), *uid).min(*all as f64);
                 progress.done += (fetched - *there as f64).max(0.0) * FETCH as f64;
@@ -120,13 +124,13 @@ impl History {
         all
     }
 
-    /// Who is a member no more by the layout at `at`, and has something to hand on.
+    /// Returns the nodes that the layout at index `at` removes and that have data to hand off.
     fn leavers(&self, at: usize) -> Vec<Uid> {
         let layout = &self.layouts[at];
         let removed = layout.removed().iter();
         let by_this =
             removed.filter(|(uid, it)| it.stamp == layout.depth() && !self.is_lost(**uid));
-        // What went before the oldest that counts is long gone.
+        // Ignore nodes that were removed before the oldest active layout.
         let is_here = |uid: &Uid| self.layouts[..at].iter().any(|it| it.member(*uid).is_some());
         by_this.map(|(uid, _)| *uid).filter(is_here).collect()
     }

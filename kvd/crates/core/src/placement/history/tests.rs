@@ -1,4 +1,4 @@
-//! Layouts as they come and go, by example and by property.
+//! Example-based and property tests for layout transitions.
 
 use super::*;
 use crate::id::KeyspaceId;
@@ -11,7 +11,7 @@ fn default_id() -> KeyspaceId {
     KeyspaceId::of("default")
 }
 
-/// Three nodes, and a fourth that is not a member yet.
+/// Returns a three-node cluster and a fourth node that has not joined yet.
 fn three_and_one() -> (History, Member) {
     let first = layout(&[1, 1, 1], 1);
     let mut fourth = members(&[1; 4], 1, 0);
@@ -23,7 +23,7 @@ fn child(history: &History, change: Change) -> Layout {
     history.head().changed(&[change], Vec::new(), None).unwrap()
 }
 
-/// A node does all that it can, as if every comparison succeeded.
+/// Performs every transition step available to `me`, assuming that all synchronization succeeds.
 fn work(history: &History, me: Uid) -> History {
     let tasks = history.to_sync(me);
     let mut next = history.with_synced(me, &tasks);
@@ -57,44 +57,45 @@ fn a_node_more_is_learned_synced_flipped_and_closed() {
     assert_eq!(next.layouts().len(), 2);
     let token = (0..256).map(|p| Token::range(p, 8).0);
     let moved = token.clone().find(|token| next.configs(default_id(), *token).len() == 2);
-    let moved = moved.expect("the fourth gets something");
+    let moved = moved.expect("the fourth node should receive a partition");
     let kept = token.clone().find(|token| next.configs(default_id(), *token).len() == 1);
-    let kept = kept.expect("somebody keeps something");
+    let kept = kept.expect("some partition should keep its replicas");
 
-    // Learn: who does not know the new one may not write where it matters.
+    // Learn: a coordinator that does not know the new layout cannot write to the partitions that
+    // move.
     let old = first.head().id();
     assert_eq!(next.covers((old, &[]), default_id(), moved), Coverage::Stale);
     assert_eq!(next.covers((old, &[]), default_id(), kept), Coverage::Known);
     assert_eq!(first.covers((next.head().id(), &[]), default_id(), kept), Coverage::Ahead);
 
-    // Sync: the fourth has to have it from two of the three.
+    // Sync: the fourth node must synchronize with two of the three old replicas.
     let tasks = next.to_sync(fourth.uid);
     let task = tasks.iter().find(|task| Token::range(task.partition, 8).0 == moved).unwrap();
     assert_eq!((task.needed, task.candidates.len(), task.is_new), (2, 3, true));
     assert_eq!((task.origin, task.under), (next.head().id(), old));
     let new = |history: &History| history.configs(default_id(), moved)[1].clone();
     let once = next.with_synced(fourth.uid, &tasks);
-    assert!(!new(&once).flipped, "one of W=2");
+    assert!(!new(&once).flipped, "one synced replica should not satisfy W=2");
 
     // Flip.
     let kept_by = new(&once).members.iter().copied().find(|uid| *uid != fourth.uid).unwrap();
     let twice = once.with_synced(kept_by, &once.to_sync(kept_by));
     assert!(new(&twice).flipped && !twice.configs(default_id(), moved)[0].certified);
 
-    // Close: by those that are of the old set.
+    // Close: the replicas of the old set close it.
     let closed = twice.with_closed(kept_by).unwrap();
     assert_eq!(closed.may_read(kept_by, old, default_id(), moved), Coverage::Stale);
     let new_id = next.head().id();
     assert_eq!(closed.may_read(kept_by, new_id, default_id(), moved), Coverage::Known);
     let said = closed.with_closed(fourth.uid).unwrap();
-    assert_eq!(said.marks(), closed.marks(), "it is of the new one alone");
+    assert_eq!(said.marks(), closed.marks(), "the fourth node should have no old config to close");
     assert!(said.with_closed(fourth.uid).is_none());
     let mut leaver = first.head().members().iter().map(|it| it.uid);
     let leaver = leaver.find(|uid| !new(&twice).members.contains(uid)).unwrap();
     let closed = closed.with_closed(leaver).unwrap();
-    assert!(closed.configs(default_id(), moved)[0].certified, "two of three: W");
+    assert!(closed.configs(default_id(), moved)[0].certified, "two closed replicas should retire a config with W=2");
 
-    // Settled once everybody is done.
+    // The layout settles once all nodes have finished.
     let end = work_all(next);
     assert!(end.is_settled());
     assert_eq!(end.head().id(), new_id);
@@ -116,7 +117,7 @@ fn a_quorum_changes_like_a_set_of_replicas() {
     let me = configs[0].members[0];
     let task = &next.to_sync(me)[0];
     assert_eq!((task.needed, task.is_new), (2, false));
-    assert!(task.candidates.contains(&me), "it is one of them itself");
+    assert!(task.candidates.contains(&me), "the node should be one of its own candidates");
     assert!(work_all(next).is_settled());
 }
 
@@ -125,7 +126,7 @@ fn who_is_removed_leaves_last_and_who_is_lost_is_not_waited_for() {
     let first = History::new(layout(&[1, 1, 1, 1], 1));
     let goes = first.head().members()[1].uid;
     let next = first.with_child(child(&first, Change::Remove { uid: goes, lost: false })).unwrap();
-    assert_eq!(next.members().len(), 4, "it has a part until it has given all away");
+    assert_eq!(next.members().len(), 4, "a leaving node should remain until it has handed off its data");
     let mut others = next.clone();
     for _ in 0..4 {
         for member in others.members().iter().filter(|member| member.uid != goes) {
@@ -140,7 +141,7 @@ fn who_is_removed_leaves_last_and_who_is_lost_is_not_waited_for() {
     assert_eq!(lost.members().len(), 3);
     assert!(work_all(lost).is_settled());
 
-    // It was to leave by itself, and died over it.
+    // The node dies while it is leaving gracefully.
     let died = next.with_child(child(&next, Change::Remove { uid: goes, lost: true })).unwrap();
     let mut others = died;
     for _ in 0..4 {
@@ -165,7 +166,7 @@ fn two_sides_of_a_split_make_one_history() {
     assert_eq!(both.join(&left).unwrap(), both);
     let end = work_all(both);
     assert!(end.is_settled());
-    assert_eq!(end.join(&left).unwrap().head().id(), end.head().id(), "what is late says nothing");
+    assert_eq!(end.join(&left).unwrap().head().id(), end.head().id(), "merging a stale history should change nothing");
 }
 
 #[test]
@@ -178,7 +179,8 @@ fn a_side_that_settled_by_itself_does_not_bring_back_what_it_closed() {
     let other = first.with_child(other).unwrap();
     let both = settled.join(&other).unwrap();
     assert_eq!(both, other.join(&settled).unwrap());
-    // Where the fourth came in, the first set is closed though the other side never heard of it.
+    // In partitions that moved to the fourth node, the first config is retired although the other
+    // side never saw that change.
     let moved = (0..256)
         .map(|p| Token::range(p, 8).0)
         .find(|token| settled.configs(default_id(), *token)[0].members.contains(&fourth.uid));
@@ -195,8 +197,8 @@ fn a_layout_settles_only_once_every_member_knows_it() {
     let one = first.with_child(child(&first, change())).unwrap();
     let me = one.head().members()[0].uid;
     let said = work(&one, me);
-    assert!(!said.is_settled(), "another may just make a change of its own");
-    // They do, and what they close there was closed of what this one would have begun anew.
+    assert!(!said.is_settled(), "another node may be making a concurrent change");
+    // The other nodes do make one, and they close configs that the first change keeps.
     let mut other = first.with_child(child(&first, Change::Add(fourth))).unwrap();
     for _ in 0..8 {
         for member in other.members().iter().filter(|member| member.uid != me) {
@@ -206,14 +208,15 @@ fn a_layout_settles_only_once_every_member_knows_it() {
     assert!(!other.is_settled());
     let both = said.join(&other).unwrap();
     let base = first.head().id();
-    assert!(both.layouts().iter().any(|layout| layout.id() == base), "it tells what is whose");
+    assert!(both.layouts().iter().any(|layout| layout.id() == base), "the base layout should be kept to identify config origins");
     assert!(work_all(both).is_settled());
     assert!(work_all(said).is_settled());
 }
 
 #[test]
 fn of_two_words_of_a_node_the_later_counts() {
-    // Merges of the same changes by other ways: the later need not have the greater id.
+    // The same changes are merged in different orders, so the later layout need not have the
+    // greater ID.
     let first = History::new(layout(&[1, 1, 1, 1], 1));
     let side = |name: &str| {
         let change = Change::CreateKeyspace(keyspace(name, 2));
@@ -229,7 +232,8 @@ fn of_two_words_of_a_node_the_later_counts() {
     }
 }
 
-/// A history, with two changes of it merged, and with three by somebody who has not heard of that.
+/// Returns a base history, a merge of two changes to it, and a merge of three changes by a node
+/// that has not seen the first merge.
 fn merges() -> (History, History, History) {
     let first = History::new(layout(&[1; 5], 1));
     let mut more = members(&[1; 8], 1, 0);
@@ -257,21 +261,22 @@ fn a_merge_of_more_does_not_stand_for_a_merge_of_less_that_its_maker_did_not_kno
             missed += 1;
             let covers = replica.covers((all.head().id(), &[]), default_id(), token);
             assert_eq!(covers, Coverage::Stale);
-            // Nor may it be compared with for what it has not heard of.
+            // A node also cannot be a sync source for a config that it does not know.
             let origin = open.iter().find(|config| !is_told(config)).unwrap().origin;
             let may = |history: &History, under: &Config| {
                 history.may_compare(me, (origin, under.origin), default_id(), token)
             };
             assert_eq!(may(&all, &told[0]), Coverage::Ahead);
             assert_eq!(may(&replica, &open[0]), Coverage::Known);
-            // Who does know them and writes to them says so: the newest layout does not tell.
+            // A coordinator that knows the configs lists them in its write, because its newest
+            // layout alone does not prove that.
             let parties =
                 crate::placement::preference::parties(&replica, default_id(), token, None);
             let known = (replica.head().id(), &parties.unwrap().sets[..]);
             assert_eq!(replica.covers(known, default_id(), token), Coverage::Known);
         }
     }
-    assert!(missed > 0, "it has replicas of its own somewhere");
+    assert!(missed > 0, "the smaller merge should have its own config for some partition");
 }
 
 #[test]
@@ -279,19 +284,21 @@ fn what_was_compared_for_a_config_that_is_anothers_by_now_is_noted_under_that() 
     let (_, less, all) = merges();
     let mut renamed = 0;
     for member in all.head().members() {
-        // It began to compare before it heard of the merge of less, and has done so after.
+        // The node starts synchronizing before it learns of the smaller merge and finishes
+        // afterwards.
         let tasks = all.to_sync(member.uid);
         let done = all.join(&less).unwrap().with_synced(member.uid, &tasks);
         let of_less = |((layout, ..), _): (&(LayoutId, _, _), _)| *layout == less.head().id();
         renamed += done.marks().iter().filter(|it| of_less(*it)).count();
-        // Whoever is told of it notes the same: else the two would exchange layouts for ever.
+        // A peer that receives this history must derive the same marks. Otherwise the two would
+        // exchange layouts forever.
         let (layouts, settled) = (done.layouts().to_vec(), done.settled().clone());
         let (marks, left) = (done.marks().clone(), done.left().clone());
         let told = History::from_parts(layouts, settled, marks, left, done.control()).unwrap();
         assert_eq!(told, done);
         assert_eq!(told.join(&done).unwrap(), done.join(&told).unwrap());
     }
-    assert!(renamed > 0, "it has replicas of its own somewhere");
+    assert!(renamed > 0, "the smaller merge should have its own config for some partition");
 }
 
 #[test]
@@ -306,15 +313,15 @@ fn a_copy_of_a_lost_replica_does_not_make_a_config_readable() {
     let next = first.with_child(child(&first, Change::Add(more.remove(0)))).unwrap();
     let token = (0..256).map(|p| Token::range(p, 8).0);
     let mut open = token.filter(|token| next.configs(default_id(), *token).len() == 2);
-    let moved = open.next().expect("the sixth gets something");
+    let moved = open.next().expect("the sixth node should receive a partition");
     let of = |history: &History| history.configs(default_id(), moved)[1].clone();
-    let [dies, synced, empty] = of(&next).members[..] else { panic!("N is 3") };
+    let [dies, synced, empty] = of(&next).members[..] else { panic!("expected 3 replicas") };
     let next = next.with_synced(dies, &next.to_sync(dies));
     let next = next.with_synced(synced, &next.to_sync(synced));
     assert!(!of(&next).flipped);
     let next = next.with_child(child(&next, Change::Remove { uid: dies, lost: true })).unwrap();
     assert_eq!(of(&next).write_quorum(3), 2);
-    assert!(!of(&next).flipped, "R=1 might ask the one that has nothing");
+    assert!(!of(&next).flipped, "a read with R=1 could reach the empty replica");
     let next = next.with_synced(empty, &next.to_sync(empty));
     assert!(of(&next).flipped);
 }
@@ -331,7 +338,8 @@ fn too_many_at_once_are_refused_but_a_removal_is_not() {
     let uid = history.head().members()[0].uid;
     let removal = child(&history, Change::Remove { uid, lost: true });
     assert!(history.with_child(removal).is_ok());
-    // A node that came back elsewhere has to be found; there is an end to that too.
+    // A node that returns at a new address must still be reachable, so address changes have a
+    // higher limit.
     let mut elsewhere = history.head().members()[0].clone();
     for i in 0..=ADDRESSES_MAX - OPEN_MAX {
         elsewhere.address = format!("10.9.9.{i}:7400");
@@ -353,7 +361,7 @@ fn a_ring_cut_finer_keeps_every_config() {
     assert_eq!((next.head().partition_bits(), next.bits()), (9, 9));
     let mut open = 0;
     next.each_open(|_, _, _| open += 1);
-    assert!((1..=140).contains(&open), "{open} of 512 move for one node in thirteen");
+    assert!((1..=140).contains(&open), "{open} of 512 partitions moved when the 13th node joined");
     assert!(work_all(next).is_settled());
 }
 
@@ -367,7 +375,7 @@ fn what_was_synced_stays_where_it_was_when_the_ring_is_cut_finer_meanwhile() {
     let next = first.with_child(child(&first, Change::SetKeyspace(tuned))).unwrap();
     let me = next.head().members()[0].uid;
     let task = next.to_sync(me).into_iter().find(|task| task.partition > 1).unwrap();
-    // It compares, and learns of a node more while it does.
+    // The node learns of a new member while it is synchronizing.
     let finer = next.with_child(child(&next, Change::Add(more.remove(0)))).unwrap();
     assert_eq!((next.bits(), finer.bits()), (8, 9));
     let done = finer.with_synced(me, std::slice::from_ref(&task));
@@ -387,7 +395,7 @@ fn a_config_that_nobody_is_left_of_is_not_waited_for() {
     let dies = first.head().members()[1].uid;
     let lost = first.with_child(child(&first, Change::Remove { uid: dies, lost: true })).unwrap();
     assert!(work_all(lost.clone()).is_settled());
-    // Of two that are both gone.
+    // Both replicas of a partition are lost.
     let two = crate::placement::layout::Keyspace { n: 2, r: 1, w: 2, ..default };
     let first = Layout::genesis("test", members(&[1; 4], 1, 0), two).unwrap();
     let mut history = History::new(first);
@@ -408,7 +416,8 @@ fn a_copy_comes_from_a_set_that_is_whole_before_one_that_lost_too_many() {
     let first = History::new(first);
     let fourth = more.remove(0);
     let next = first.with_child(child(&first, Change::Add(fourth.clone()))).unwrap();
-    // It has its copies, they may be read, and the old ones are not closed: then it dies.
+    // The new node dies after its copies have become readable but before the old configs are
+    // closed.
     let flipped = next.with_synced(fourth.uid, &next.to_sync(fourth.uid));
     let dies = Change::Remove { uid: fourth.uid, lost: true };
     let dead = flipped.with_child(child(&flipped, dies)).unwrap();
@@ -421,7 +430,7 @@ fn a_copy_comes_from_a_set_that_is_whole_before_one_that_lost_too_many() {
             again += 1;
         }
     }
-    assert!(again > 0, "somebody takes over what the fourth had");
+    assert!(again > 0, "another node should take over the fourth node's partitions");
     assert!(work_all(dead).is_settled());
 }
 
@@ -433,17 +442,17 @@ fn orders_for_moves_are_joined_alike_and_end_with_what_they_were_given_for() {
     let both = paused.join(&slow).unwrap();
     assert_eq!(both, slow.join(&paused).unwrap());
     assert_eq!(both.control(), both.join(&slow).unwrap().join(&paused).unwrap().control());
-    // What is said while nothing is under way is for what comes next.
+    // Settings changed while no transition is in progress apply to the next one.
     let ahead = first.with_control(None, Some(7));
     assert_eq!(ahead.join(&first).unwrap().control().bytes_per_second, Some(7));
     let end = work_all(both.clone());
     assert!(end.is_settled());
     let control = end.control();
     assert_eq!((control.paused, control.bytes_per_second), (false, None));
-    assert_eq!(end.join(&both).unwrap().control(), control, "what is late says nothing");
+    assert_eq!(end.join(&both).unwrap().control(), control, "merging stale settings should change nothing");
 }
 
-/// One node settles what another has just been told to pause.
+/// One node settles a transition while an operator pauses it on another node.
 #[test]
 fn an_order_for_what_others_have_settled_is_not_for_what_comes_next() {
     let (first, fourth) = three_and_one();
@@ -457,7 +466,8 @@ fn an_order_for_what_others_have_settled_is_not_for_what_comes_next() {
     assert!(end.with_control(Some(true), None).join(&paused).unwrap().control().paused);
 }
 
-/// One node for another: the first fetches all, the other hands on all.
+/// Replaces one node with another: the new node fetches every partition, and the old node hands off
+/// all its data.
 #[test]
 fn progress_never_goes_back_and_does_not_end_with_the_copying() {
     let (first, fourth) = three_and_one();
@@ -494,13 +504,13 @@ fn progress_never_goes_back_and_does_not_end_with_the_copying() {
         }
     }
     assert!(look(&now));
-    // What is fetched and not compared yet counts too, and never twice.
+    // Copies that are fetched but not yet synced count too, and are never counted twice.
     let ratio = |history: &History, fetched: f64| history.progress(|_, _| fetched)[1].ratio();
     assert!(ratio(&open, 12.5) > ratio(&open, 0.0) && ratio(&open, 999.0) < 0.8);
     let all = open.with_synced(fourth.uid, &open.to_sync(fourth.uid));
     assert_eq!(ratio(&all, 256.0), ratio(&all, 0.0));
     let steps = seen.windows(2).filter(|pair| pair[0] < pair[1]).count();
-    assert!(steps > 20 && copied < 0.8, "{steps} steps, the last copy at {copied}");
+    assert!(steps > 20 && copied < 0.8, "{steps} steps, with the last copy at ratio {copied}");
 }
 
 #[test]
@@ -515,10 +525,10 @@ fn who_is_removed_by_most_of_those_that_stay_is_gone_however_many_leave() {
     changes.extend(leave);
     let two = first.with_child(first.head().changed(&changes, Vec::new(), None).unwrap()).unwrap();
     let told = |at: &[usize]| at.iter().map(|at| uids[*at]).collect::<BTreeSet<Uid>>();
-    assert!(two.is_removed_by(uids[4], &told(&[0, 1])), "the two who stay say so");
-    assert!(!two.is_removed_by(uids[4], &told(&[0])), "one alone may not know");
-    assert!(!two.is_removed_by(uids[4], &told(&[2, 3])), "they leave themselves");
-    // Who has not heard of it counts all it knows of.
+    assert!(two.is_removed_by(uids[4], &told(&[0, 1])), "both remaining nodes confirm the removal");
+    assert!(!two.is_removed_by(uids[4], &told(&[0])), "one confirmation should not be a majority");
+    assert!(!two.is_removed_by(uids[4], &told(&[2, 3])), "leaving nodes should not count");
+    // A node that has not seen the change needs a majority of all the members that it knows.
     assert!(!first.is_removed_by(uids[4], &told(&[0, 1])));
     assert!(first.is_removed_by(uids[4], &told(&[0, 1, 2])));
     assert!(!first.is_removed_by(uids[4], &told(&[])));
@@ -551,7 +561,8 @@ fn a_keyspace_made_on_two_sides_takes_what_both_have() {
 
 #[test]
 fn many_nodes_that_change_something_at_once_come_together() {
-    // Each hears of the others' changes one by one, in another order, and merges as it does.
+    // Each node receives the other nodes' changes one at a time, in a different order, and merges
+    // them as they arrive.
     let first = History::new(layout(&[1; 3], 1));
     let side = |at: usize| {
         let change = Change::CreateKeyspace(keyspace(&format!("k{at}"), 3));
@@ -560,7 +571,7 @@ fn many_nodes_that_change_something_at_once_come_together() {
     let nodes = 11;
     let sides: Vec<History> = (0..nodes).map(side).collect();
     let heard = |me: usize| {
-        let stride = 1 + me % (nodes - 1); // 11 is prime: each once
+        let stride = 1 + me % (nodes - 1); // 11 is prime, so every node is visited once
         let order = (1..nodes).map(|step| (me + step * stride) % nodes);
         order.fold(sides[me].clone(), |all, at| all.join(&sides[at]).unwrap())
     };
@@ -583,11 +594,11 @@ fn who_gives_its_copy_up_is_no_replica_to_give_it_one() {
     let new = next.configs(default_id(), moved)[1].members.clone();
     let leaver = *old.iter().find(|uid| !new.contains(uid)).unwrap();
     let foreign = |history: &History, uid| history.is_foreign(uid, default_id(), moved);
-    assert!(!foreign(&next, leaver), "it is read still");
+    assert!(!foreign(&next, leaver), "the old replica should still serve reads");
     assert!(foreign(&first, fourth.uid) && !foreign(&next, fourth.uid));
     let end = work_all(next);
     assert!(foreign(&end, leaver) && new.iter().all(|uid| !foreign(&end, *uid)));
-    // Of a keyspace it has not heard of it cannot tell.
+    // A node cannot tell whether it is a replica in a keyspace that it does not know.
     assert!(!end.is_foreign(leaver, KeyspaceId(7), moved));
 }
 
@@ -620,7 +631,7 @@ fn parts_are_a_set_at_any_fineness() {
     let mut parts = Parts::default();
     assert!(parts.insert(8, 3) && !parts.insert(8, 3));
     assert!(parts.has(8, 3) && parts.has(9, 6) && parts.has(9, 7) && !parts.has(9, 8));
-    assert!(!parts.has(7, 1), "only half of it");
+    assert!(!parts.has(7, 1), "only half of the partition is in the set");
     assert!(parts.insert(9, 4) && parts.has(9, 4) && !parts.has(8, 2) && parts.has(8, 3));
     assert!(parts.insert(8, 2) && parts.has(7, 1));
     assert_eq!(Parts::from_bytes(9, parts.as_bytes()), Some(parts));
@@ -697,7 +708,7 @@ proptest! {
             for node in 0..5 {
                 nodes[node] = work(&nodes[node], uids[node]);
             }
-            prop_assert!(round < 29, "no end: {} layouts", nodes[0].layouts().len());
+            prop_assert!(round < 29, "history did not settle: {} active layouts", nodes[0].layouts().len());
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Children: what an operator changes, and what two sides of a split make together.
+//! Creates child layouts, either by applying an operator's changes or by merging concurrent
+//! layouts.
 
 use super::keyspace::Dropped;
 use super::{
@@ -11,48 +12,50 @@ use crate::placement::planner;
 use crate::placement::table::Table;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// One thing that a child has otherwise than its parent.
+/// One difference between a child layout and its parent.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Change {
-    /// A node more.
+    /// Adds a node.
     Add(Member),
-    /// A node less. `lost`: it gives nothing away any more, and answers nobody.
+    /// Removes a node.
     Remove {
-        /// Who.
+        /// The node to remove.
         uid: Uid,
-        /// It is dead.
+        /// Whether the node is dead, and therefore cannot hand off its data.
         lost: bool,
     },
-    /// A node in the place of another: it holds what that one held.
+    /// Replaces a node with a new one that takes over the same partitions.
     Replace {
-        /// Who goes.
+        /// The node to remove.
         uid: Uid,
-        /// Who comes.
+        /// The node to add.
         with: Member,
-        /// Who goes is dead.
+        /// Whether the removed node is dead.
         lost: bool,
     },
-    /// A member with another name, address, zone or weight.
+    /// Changes a member's name, address, zone or weight.
     Set(Member),
-    /// A keyspace more.
+    /// Creates a keyspace.
     CreateKeyspace(Keyspace),
-    /// A keyspace with other N, R, W, mode or limits.
+    /// Changes a keyspace's N, R, W, mode or limits.
     SetKeyspace(Keyspace),
-    /// A keyspace less.
+    /// Drops a keyspace.
     DropKeyspace(KeyspaceId),
-    /// How many zones the copies of a partition must touch.
+    /// Sets the number of zones that a partition's replicas must span.
     Spread(u8),
-    /// Nothing but fair shares.
+    /// Replans the partition tables without any other change.
     Rebalance,
 }
 
 impl Layout {
-    /// A child with these changes, in this order. Its tables are planned from the parent's, or from
-    /// those of `base` if a caller has better ones: what is to be kept where fairness allows. Slots
-    /// in those are positions among `base`'s members, which are in order of uid.
+    /// Creates a child layout by applying `changes` in order. The new tables are planned from the
+    /// parent's, or from `base` if given, and keep existing assignments where balance allows. The
+    /// slots in `base` index its member list, which must be ordered by UID.
     ///
     /// # Errors
-    /// What cannot be: too few nodes for an N, a name that is taken, a field that is not allowed.
+    ///
+    /// Fails if the result is invalid: too few nodes for a replication factor, a duplicate name, or
+    /// an invalid field.
     pub fn changed(
         &self,
         changes: &[Change],
@@ -76,7 +79,7 @@ impl Layout {
         child.seal()
     }
 
-    /// Makes a change; says whether the tables have to be planned anew.
+    /// Applies one change and returns whether the tables must be replanned.
     fn change(
         &mut self,
         change: &Change,
@@ -137,7 +140,7 @@ impl Layout {
             self.removed.insert(uid, Removed { name: member.name, stamp, lost });
             return Ok(());
         }
-        // It was to leave by itself, and died over it.
+        // The node was leaving gracefully and died before it finished.
         match self.removed.get_mut(&uid) {
             Some(removed) if lost => (removed.stamp, removed.lost) = (stamp, true),
             _ => return Err(LayoutError::NoSuchMember { uid }),
@@ -164,22 +167,24 @@ impl Layout {
         Ok(())
     }
 
-    /// What was removed longest ago need not be remembered when there is too much of it.
+    /// Drops the oldest records of removed nodes and dropped keyspaces when they exceed their
+    /// limits.
     fn forget_oldest(&mut self) {
         while self.removed.len() > REMOVED_MAX {
             let oldest = self.removed.iter().min_by_key(|(uid, it)| (it.stamp, **uid));
-            let oldest = *oldest.expect("it is not empty").0;
+            let oldest = *oldest.expect("the removed nodes should not be empty").0;
             self.removed.remove(&oldest);
         }
         while self.dropped.len() > KEYSPACES_JOINED_MAX {
             let oldest = self.dropped.iter().min_by_key(|(id, it)| (it.stamp, **id));
-            let oldest = *oldest.expect("it is not empty").0;
+            let oldest = *oldest.expect("the dropped keyspaces should not be empty").0;
             self.dropped.remove(&oldest);
         }
     }
 
-    /// Plans a table for every N in use from `base`, whose slots are positions in `from`; `places`:
-    /// who takes whose place. Without `replans`, only for an N that `base` has no table for.
+    /// Plans a table for every replication factor in use, starting from `base`, whose slots index
+    /// `from`. `replacements` maps each replaced node to its successor. If `replans` is false, only
+    /// tables missing from `base` are planned.
     pub(super) fn plan_from(
         &mut self,
         from: &[Member],
@@ -187,7 +192,7 @@ impl Layout {
         places: &BTreeMap<Uid, Uid>,
         replans: bool,
     ) -> Result<(), LayoutError> {
-        // First, since the planner is not asked about what cannot be.
+        // Validate first, because the planner requires valid input.
         self.check_facts()?;
         let wanted = self.wanted_tables();
         let bits = base.values().map(|table| table.partitions().trailing_zeros()).max();
@@ -222,19 +227,23 @@ impl Layout {
         Ok(())
     }
 
-    /// What these heads of one cluster make together: the same document, byte for byte, on every
-    /// node that knows them. Of each node and keyspace the newer word counts: the greater stamp, on
-    /// equal ones that something is gone, and then the greater bytes. The table is planned from that
-    /// of the deepest.
+    /// Merges concurrent heads of one cluster. Every node that knows the same heads produces the
+    /// same bytes.
     ///
-    /// Nobody's wish is lost, but where wishes contradict each other one of them is. Are fewer
-    /// nodes left than a keyspace has copies, it gets so many.
+    /// For each node and keyspace, the newest entry wins. The greater stamp is newer; for equal
+    /// stamps a removal wins, and then the greater encoding. The tables are planned from those of
+    /// the deepest head.
+    ///
+    /// All changes are preserved unless they conflict. If fewer nodes remain than a keyspace's N,
+    /// its N is reduced to the number of nodes.
     ///
     /// # Errors
-    /// Heads of different clusters, or together more than a layout may hold.
+    ///
+    /// Fails if the heads belong to different clusters or the result exceeds the limits of a
+    /// layout.
     pub fn merge(heads: &[&Self]) -> Result<Self, LayoutError> {
         let base = heads.iter().max_by_key(|head| (head.depth, head.id));
-        let base = *base.expect("there is something to merge");
+        let base = *base.expect("a merge should have at least one head");
         if let Some(other) = heads.iter().find(|head| head.cluster_name != base.cluster_name) {
             let (ours, theirs) = (base.cluster_name.clone(), other.cluster_name.clone());
             return Err(LayoutError::ClusterDiffers { ours, theirs });
@@ -248,9 +257,9 @@ impl Layout {
             .iter()
             .map(|head| head.spread)
             .max_by_key(|(spread, at)| (*at, *spread))
-            .expect("there are heads");
+            .expect("a merge should have at least one head");
         child.partition_bits =
-            heads.iter().map(|head| head.partition_bits).max().expect("as above");
+            heads.iter().map(|head| head.partition_bits).max().expect("a merge should have at least one head");
         child.merge_members(heads);
         child.merge_keyspaces(heads);
         child.forget_oldest();
@@ -259,7 +268,7 @@ impl Layout {
     }
 
     fn merge_members(&mut self, heads: &[&Self]) {
-        /// What one head says of a node; the greatest counts.
+        /// The precedence of one head's entry for a node. The greatest wins.
         type Word = (u64, bool, Vec<u8>);
         let mut newest: BTreeMap<Uid, (Word, Result<Member, Removed>)> = BTreeMap::new();
         for head in heads {
@@ -293,8 +302,9 @@ impl Layout {
         self.tell_members_apart();
     }
 
-    /// Two sides may each have added a node of one name, or at one address. The older keeps it. A
-    /// name can be made another; at one address there is one node, and the other is gone.
+    /// Resolves duplicate names and addresses among nodes that were added concurrently. The older
+    /// node keeps the name or address. A newer node with a duplicate name is renamed, and one with
+    /// a duplicate address is removed as lost.
     fn tell_members_apart(&mut self) {
         let mut order: Vec<(u64, Uid)> =
             self.members.iter().map(|member| (self.stamp_of(member.uid), member.uid)).collect();
@@ -302,7 +312,7 @@ impl Layout {
         let (mut names, mut addresses) = (BTreeSet::new(), BTreeSet::new());
         for (stamp, uid) in order {
             let at = self.members.iter().position(|member| member.uid == uid);
-            let at = at.expect("only what was seen is removed");
+            let at = at.expect("a member should not be removed before it is visited");
             let member = &mut self.members[at];
             if !addresses.insert(member.address.clone()) {
                 let member = self.members.remove(at);
@@ -311,7 +321,7 @@ impl Layout {
                 continue;
             }
             if !names.insert(member.name.clone()) {
-                member.name = uid.to_string(); // 32 hex digits, as no other
+                member.name = uid.to_string(); // the UID is unique and has 32 hex digits
                 names.insert(member.name.clone());
             }
         }
@@ -319,11 +329,12 @@ impl Layout {
 
     fn merge_keyspaces(&mut self, heads: &[&Self]) {
         type Word = (u64, bool, Vec<u8>);
-        // Made on two sides at once, one of them where the newest wins: what has a rank outranks what has none.
+        // If a keyspace was created on both sides and one made it last-write-wins, that setting
+        // wins, because ranked values supersede unranked ones.
         let newest_wins = heads.iter().flat_map(|head| &head.keyspaces);
         let newest_wins = newest_wins.filter(|(_, it)| it.conflicts == Conflicts::Newest);
         let newest_wins: BTreeSet<KeyspaceId> = newest_wins.map(|(id, _)| *id).collect();
-        // Of two longest ttls the longer: values may be there for so long.
+        // Keep the larger maximum TTL, because values with that TTL may already exist.
         let longest = |id: &KeyspaceId| {
             let told =
                 heads.iter().filter_map(|head| head.keyspaces.get(id)).map(|it| it.ttl_max_ms);
@@ -368,9 +379,10 @@ impl Layout {
         self.tell_keyspaces_apart();
     }
 
-    /// One side may have changed a keyspace that the other dropped and made anew. The name is that of
-    /// the new one. Or both made one, and the keys of one lie in groups: the older keeps the name, and the
-    /// other is called by its id.
+    /// Resolves duplicate keyspace names. If one side changed a keyspace that the other dropped and
+    /// recreated, the recreated one keeps the name. If both sides created a keyspace with the same
+    /// name but different IDs, for example because one uses key groups, the older keeps the name
+    /// and the newer is named after its ID.
     fn tell_keyspaces_apart(&mut self) {
         let mut newest: BTreeMap<String, u32> = BTreeMap::new();
         for keyspace in self.keyspaces.values() {
@@ -381,7 +393,7 @@ impl Layout {
         let old: Vec<KeyspaceId> =
             self.keyspaces.iter().filter(|(_, it)| is_old(it)).map(|(id, _)| *id).collect();
         for id in old {
-            let keyspace = self.keyspaces.remove(&id).expect("it was just seen");
+            let keyspace = self.keyspaces.remove(&id).expect("the keyspace ID should come from this map");
             let stamp = keyspace.stamp;
             self.dropped.insert(id, Dropped::new(keyspace, stamp));
         }
@@ -390,7 +402,7 @@ impl Layout {
         order.sort_unstable();
         let mut names = BTreeSet::new();
         for (_, id) in order {
-            let keyspace = self.keyspaces.get_mut(&id).expect("none was removed since");
+            let keyspace = self.keyspaces.get_mut(&id).expect("the keyspace should still exist");
             if !names.insert(keyspace.name.clone()) {
                 let name = std::mem::replace(&mut keyspace.name, format!("{:016x}", id.0));
                 keyspace.made_as.get_or_insert(name);

@@ -1,4 +1,5 @@
-//! What every layout keeps to, whoever made it.
+//! Validation of the invariants that every layout must satisfy, whether it was created locally or
+//! received.
 
 use super::Layout;
 use super::error::LayoutError;
@@ -34,7 +35,7 @@ impl Layout {
     pub(super) fn check_members(&self) -> Result<(), LayoutError> {
         check_member_count(self.members.len())?;
         self.members.iter().try_for_each(Member::check)?;
-        // First, so that two members of one uid are said to be that, not out of order.
+        // Check for duplicates first, so that a duplicate UID is not reported as an ordering error.
         check_distinct("uid", self.members.iter().map(|member| member.uid))?;
         check_distinct("name", self.members.iter().map(|member| &member.name))?;
         check_distinct("address", self.members.iter().map(|member| &member.address))?;

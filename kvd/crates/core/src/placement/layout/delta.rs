@@ -1,27 +1,29 @@
-//! A layout told by what it changes of another that the listener has.
+//! Delta encoding of a layout relative to a base layout that the receiver already has.
 //!
-//! Both parts are compressed with what the other layout says as their dictionary: first the facts,
-//! then the tables. The dictionary of those is the other's tables in the slots of the new members,
-//! since a member more moves most slots by one though hardly a copy has moved.
+//! The metadata and the tables are compressed separately, each with the corresponding part of the
+//! base layout as the dictionary. The base's tables are first relabelled with the slots of the new
+//! members, because adding a member shifts most slots by one even though few replicas move.
+//!
 //! ```text
-//! length of the facts u32, facts (Zstandard), tables (Zstandard)
+//! metadata length u32, metadata (Zstandard), tables (Zstandard)
 //! ```
 
 use super::encoding::Reader;
 use super::{Layout, LayoutError};
 use std::io::{self, Read, Write};
 
-/// As quick as it gets: a dictionary that fits leaves little to compress.
+/// A fast Zstandard compression level. A matching dictionary leaves little to compress.
 const LEVEL: i32 = 3;
 
-/// Most bytes that a part of a layout may have.
+/// The maximum decompressed size of each part of a layout, in bytes.
 const PART_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// Zstandard looks back 2^this bytes at most: a dictionary and what it is for.
+/// The base-2 logarithm of the maximum Zstandard window, which must cover both the dictionary and
+/// the data.
 const WINDOW_LOG_MAX: u32 = 27;
 
 impl Layout {
-    /// What tells this layout to somebody who has `base`.
+    /// Encodes this layout as a delta from `base`.
     pub fn delta(&self, base: &Self) -> Vec<u8> {
         let facts = compressed(&self.encode_facts(), &base.encode_facts());
         let tables = compressed(&self.encode_tables(), &base.tables_for(self));
@@ -31,10 +33,11 @@ impl Layout {
         out
     }
 
-    /// The layout that such bytes tell.
+    /// Decodes a layout from a delta against `base`.
     ///
     /// # Errors
-    /// They are no delta from `base`, or not of an allowed layout.
+    ///
+    /// Fails if the bytes are not a delta from `base` or do not describe a valid layout.
     pub fn from_delta(base: &Self, delta: &[u8]) -> Result<Self, LayoutError> {
         let (length, rest) = delta.split_first_chunk().ok_or(LayoutError::Delta)?;
         let length = u32::from_be_bytes(*length) as usize;
@@ -45,7 +48,8 @@ impl Layout {
         Self::decode(&bytes)
     }
 
-    /// The tables as they would be if `next` had moved nothing.
+    /// Encodes this layout's tables with the slots and partition count of `next`, as if no replica
+    /// had moved.
     fn tables_for(&self, next: &Self) -> Vec<u8> {
         let mut out = vec![self.tables.len() as u8];
         for table in self.tables.values() {
@@ -65,7 +69,7 @@ fn compressed(bytes: &[u8], dictionary: &[u8]) -> Vec<u8> {
         encoder.write_all(bytes)?;
         encoder.finish()
     };
-    work().expect("compressing in memory fails for want of memory alone")
+    work().expect("in-memory compression should fail only if memory is exhausted")
 }
 
 fn restored(bytes: &[u8], dictionary: &[u8]) -> Result<Vec<u8>, LayoutError> {

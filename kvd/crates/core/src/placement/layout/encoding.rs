@@ -1,31 +1,36 @@
-//! The bytes of a layout.
+//! The binary encoding of a layout.
 //!
-//! Numbers are big-endian; `text` is a length (u8) and that many bytes.
+//! Numbers are big-endian. `text` is a length (u8) followed by that many bytes.
+//!
 //! ```text
 //! "KVDL"  version u8 = 1 to 6
 //! parents     count u8, each id [16]              ascending
 //! depth u64   cluster name text   partition bits u8
-//! spread u8, stamp u64                            from version 3 on
-//! note        length u32, bytes                   from version 3 on
+//! spread u8, stamp u64                            since version 3
+//! note        length u32, bytes                   since version 3
 //! members     count u16, each uid [16], name text, address text, zone text, weight u32,
-//!             stamp u64 (from version 3 on)       ascending by uid
+//!             stamp u64 (since version 3)         ascending by uid
 //! removed     count u16, each uid [16], name text, stamp u64, lost u8
-//!                                                 from version 3 on; ascending by uid
+//!                                                 since version 3; ascending by uid
 //! keyspaces   count u16, each name text, n u8, r u8, w u8, mode u8 (0 sloppy, 1 strict),
-//!             compression u8 (0 off, 1 lz4, 2 zstd; not in version 1),
-//!             value_bytes_max u32, stamp u64, generation u32 (from version 4 on),
-//!             conflicts u8 (0 siblings, 1 newest, 2 never: from version 6 on), ttl_ms u64 (both from version 5 on),
-//!             ttl_max_ms u64, group_by u8 (0: none), made_as text (empty: as it is called;
-//!             these three from version 6 on)
+//!             compression u8 (0 off, 1 lz4, 2 zstd; since version 2),
+//!             value_bytes_max u32, stamp u64, generation u32 (since version 4),
+//!             conflicts u8 (0 siblings, 1 last-write-wins; since version 5;
+//!                           2 linearizable; since version 6),
+//!             ttl_ms u64 (since version 5),
+//!             ttl_max_ms u64, group_by u8 (0: none), original name text (empty: not renamed;
+//!             these three since version 6)
 //!                                                 ascending by id
-//! dropped     count u16, each name text, stamp u64, generation u32 (from version 4 on),
-//!             group_by u8, was linearizable u8 (both from version 6 on)
-//!                                                 from version 3 on; ascending by id
+//! dropped     count u16, each name text, stamp u64, generation u32 (since version 4),
+//!             group_by u8, was linearizable u8 (both since version 6)
+//!                                                 since version 3; ascending by id
 //! tables      count u8, each n u8, then 2^bits rows of n slots u16
 //!                                                 ascending by n, one for every N in use
 //! ```
-//! A layout is of the oldest version that can say it. So one layout has one encoding, whichever kvd
-//! made it. The id is the first 16 bytes of its SHA-256.
+//!
+//! A layout is always encoded in the oldest version that can represent it. Each layout therefore
+//! has exactly one encoding, whichever release of kvd created it. The layout ID is the first 16
+//! bytes of the encoding's SHA-256 hash.
 
 use super::check::{check_ascending, check_keyspace_count, check_member_count};
 use super::keyspace::Dropped;
@@ -63,7 +68,7 @@ impl Member {
         })
     }
 
-    /// An order of entries that all nodes agree on.
+    /// Returns the member's encoding, which merges use as a deterministic tie-breaker.
     pub(super) fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         self.encode(&mut bytes);
@@ -167,7 +172,7 @@ impl Keyspace {
         })
     }
 
-    /// An order of policies that all nodes agree on.
+    /// Returns the keyspace's encoding, which merges use as a deterministic tie-breaker.
     pub(super) fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         self.encode(&mut bytes, VERSION);
@@ -215,22 +220,22 @@ impl Table {
 }
 
 impl Layout {
-    /// The bytes of this layout; see the module's head. The same layout has the same bytes on every
-    /// node.
+    /// Encodes the layout in the format described in the module documentation. Every node produces
+    /// the same bytes for the same layout.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = self.encode_facts();
         out.extend(self.encode_tables());
         out
     }
 
-    /// Those of its tables.
+    /// Encodes the partition tables.
     pub(super) fn encode_tables(&self) -> Vec<u8> {
         let mut out = vec![self.tables.len() as u8];
         self.tables.values().for_each(|table| table.encode(&mut out));
         out
     }
 
-    /// Those of all before its tables.
+    /// Encodes everything that precedes the partition tables.
     pub(super) fn encode_facts(&self) -> Vec<u8> {
         let version = self.version();
         let mut out = Vec::new();
@@ -270,7 +275,7 @@ impl Layout {
         out
     }
 
-    /// The oldest version that can say it.
+    /// Returns the oldest encoding version that can represent this layout.
     fn version(&self) -> u8 {
         let made_anew = self.keyspaces.values().any(|keyspace| keyspace.generation > 0)
             || self.dropped.values().any(|dropped| dropped.generation > 0);
@@ -302,11 +307,13 @@ impl Layout {
         }
     }
 
-    /// The layout of these bytes, all of it checked as when one is made; its id is made from the
-    /// bytes. The table is taken as it is, not planned again: a later planner may plan otherwise.
+    /// Decodes and fully validates a layout, and computes its ID from the bytes. The tables are
+    /// used as stored rather than replanned, because another release's planner may produce
+    /// different ones.
     ///
     /// # Errors
-    /// The bytes are not exactly what [`Layout::encode`] gives for an allowed layout.
+    ///
+    /// Fails unless the bytes are exactly what [`Layout::encode`] produces for a valid layout.
     pub fn decode(bytes: &[u8]) -> Result<Self, LayoutError> {
         let mut reader = Reader::new(bytes);
         let (mut layout, version) = Self::read_facts(&mut reader)?;
@@ -324,7 +331,7 @@ impl Layout {
         if !reader.rest.is_empty() {
             return Err(LayoutError::Trailing { bytes: reader.rest.len() });
         }
-        // A layout is named by its bytes: with two encodings it would have two names.
+        // The ID is a hash of the bytes, so a second encoding would give the layout a second ID.
         if layout.encode() != bytes {
             return Err(LayoutError::Encoding);
         }
@@ -332,7 +339,8 @@ impl Layout {
         Ok(layout)
     }
 
-    /// Everything up to the tables, checked, and the version of the bytes.
+    /// Decodes and validates everything that precedes the tables. Also returns the encoding
+    /// version.
     pub(super) fn read_facts(reader: &mut Reader<'_>) -> Result<(Self, u8), LayoutError> {
         if reader.take(MAGIC.len())? != MAGIC {
             return Err(LayoutError::Magic);
@@ -346,7 +354,7 @@ impl Layout {
         Ok((layout, version))
     }
 
-    /// The same, yet unchecked but for counts and order.
+    /// Decodes everything that precedes the tables, checking only counts and ordering.
     fn decode_facts(reader: &mut Reader<'_>, version: u8) -> Result<Self, LayoutError> {
         let is_new = version >= VERSION_STAMPED;
         let mut parents = Vec::new();
@@ -435,13 +443,14 @@ fn insert_ascending<K: Ord, V>(
     Ok(())
 }
 
-/// Names and addresses are checked to be at most 255 bytes before they are written.
+/// Writes a length-prefixed string. Names and addresses have already been validated to be at most
+/// 255 bytes.
 fn put_text(out: &mut Vec<u8>, text: &str) {
-    out.push(u8::try_from(text.len()).expect("no checked text is longer than 255 bytes"));
+    out.push(u8::try_from(text.len()).expect("validated text should be at most 255 bytes"));
     out.extend(text.as_bytes());
 }
 
-/// Bytes yet to be read.
+/// A cursor over the bytes that remain to be decoded.
 pub(super) struct Reader<'a> {
     rest: &'a [u8],
 }
@@ -460,7 +469,7 @@ impl<'a> Reader<'a> {
 
     fn array<const LEN: usize>(&mut self) -> Result<[u8; LEN], LayoutError> {
         let taken = self.take(LEN)?;
-        Ok(*taken.first_chunk().expect("as many were taken"))
+        Ok(*taken.first_chunk().expect("the slice should have the requested length"))
     }
 
     fn u8(&mut self) -> Result<u8, LayoutError> {
@@ -480,7 +489,7 @@ impl<'a> Reader<'a> {
         Ok(u64::from_be_bytes(self.array()?))
     }
 
-    /// Bytes that are no UTF-8 become U+FFFD, which no check lets pass.
+    /// Reads a length-prefixed string. Invalid UTF-8 becomes U+FFFD, which validation then rejects.
     fn text(&mut self) -> Result<String, LayoutError> {
         let len = self.u8()?;
         Ok(String::from_utf8_lossy(self.take(usize::from(len))?).into_owned())

@@ -1,4 +1,4 @@
-//! Why a layout is refused.
+//! Layout validation errors.
 
 use super::limits::*;
 use crate::id::Uid;
@@ -6,158 +6,169 @@ use crate::placement::member::WEIGHT_MAX;
 use crate::placement::planner::PlanError;
 use proto_base::ttl::WANTED;
 
-/// Why a layout is refused: what was wrong and what is allowed.
+/// The reason a layout is invalid. Each message states the offending value and what is allowed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum LayoutError {
-    /// The bytes say what others would say: they are no layout's.
-    #[error("the bytes are not those that this layout is encoded to")]
+    /// The bytes decode to a layout but are not its canonical encoding.
+    #[error("layout is not in its canonical encoding")]
     Encoding,
-    /// Bytes that are to tell a layout by what it changes of another.
-    #[error("these bytes do not tell a layout by what it changes of that one")]
+    /// The bytes are not a valid delta from the base layout.
+    #[error("layout delta is malformed or does not match the base layout")]
     Delta,
-    /// A cluster of nobody.
+    /// The layout has no members.
     #[error("a layout needs at least one member")]
     NoMembers,
-    /// Above [`MEMBERS_MAX`].
-    #[error("{found} members are above the {MEMBERS_MAX} allowed")]
+    /// The number of members exceeds [`MEMBERS_MAX`].
+    #[error("too many members: {found} exceeds the limit of {MEMBERS_MAX}")]
     TooManyMembers { found: usize },
-    /// Above [`KEYSPACES_MAX`], or after a join above [`KEYSPACES_JOINED_MAX`].
-    #[error("{found} keyspaces are above the {allowed} allowed")]
+    /// The number of keyspaces exceeds [`KEYSPACES_MAX`], or [`KEYSPACES_MERGED_MAX`] after a
+    /// merge.
+    #[error("too many keyspaces: {found} exceeds the limit of {allowed}")]
     TooManyKeyspaces { found: usize, allowed: usize },
-    /// Every layout has the keyspace `default`.
+    /// The required keyspace `default` is missing.
     #[error("the keyspace `{DEFAULT_KEYSPACE}` is missing")]
     NoDefaultKeyspace,
-    /// `what` says whose name it is.
+    /// A name is invalid. `what` is the kind of object that it names.
     #[error(
-        "{what} name `{}` is not allowed: 1 to {NAME_BYTES_MAX} of A-Z a-z 0-9 . _ -",
+        "invalid {what} name `{}`: must be 1 to {NAME_BYTES_MAX} characters from A-Z a-z 0-9 . _ -",
         name.escape_debug()
     )]
     Name { what: &'static str, name: String },
-    /// Not something a node can be reached at.
+    /// A node address is invalid.
     #[error(
-        "address `{}` is not allowed: HOST:PORT of at most {ADDRESS_BYTES_MAX} bytes, \
-         an IPv6 host in brackets",
+        "invalid address `{}`: must be HOST:PORT of at most {ADDRESS_BYTES_MAX} bytes, with an \
+         IPv6 host in brackets",
         address.escape_debug()
     )]
     Address { address: String },
-    /// A weight that says nothing or overflows sums.
-    #[error("weight {weight} of node {name} is not within 1 and {WEIGHT_MAX}")]
+    /// A weight is zero or large enough to overflow sums.
+    #[error("invalid weight {weight} for node {name}: must be between 1 and {WEIGHT_MAX}")]
     Weight { name: String, weight: u32 },
-    /// Two members share what must tell them apart.
-    #[error("two members have the {what} {value}")]
+    /// Two members have the same UID, name or address.
+    #[error("two members have the same {what}: {value}")]
     Duplicate { what: &'static str, value: String },
-    /// N of no use.
-    #[error("N={n} of keyspace {keyspace} is not within 1 and {N_MAX}")]
+    /// The replication factor is out of range.
+    #[error("invalid N={n} for keyspace {keyspace}: must be between 1 and {N_MAX}")]
     N { keyspace: String, n: u8 },
-    /// Distinct nodes are needed for N copies.
-    #[error("N={n} of keyspace {keyspace} needs {n} nodes, there are {members}")]
+    /// The replication factor exceeds the number of members.
+    #[error("keyspace {keyspace} with N={n} needs {n} nodes, but the cluster has {members}")]
     NAboveMembers { keyspace: String, n: u8, members: usize },
-    /// A read quorum of nobody.
-    #[error("R=0 of keyspace {keyspace} is not within 1 and N={n}")]
+    /// The read quorum is zero.
+    #[error("invalid R=0 for keyspace {keyspace}: must be between 1 and N={n}")]
     RZero { keyspace: String, n: u8 },
-    /// A write quorum of nobody.
-    #[error("W=0 of keyspace {keyspace} is not within 1 and N={n}")]
+    /// The write quorum is zero.
+    #[error("invalid W=0 for keyspace {keyspace}: must be between 1 and N={n}")]
     WZero { keyspace: String, n: u8 },
-    /// More answers than there are replicas.
-    #[error("R={r} is above N={n} in keyspace {keyspace}")]
+    /// The read quorum exceeds the replication factor.
+    #[error("R={r} exceeds N={n} in keyspace {keyspace}")]
     RAboveN { keyspace: String, r: u8, n: u8 },
-    /// More acknowledgements than there are replicas.
-    #[error("W={w} is above N={n} in keyspace {keyspace}")]
+    /// The write quorum exceeds the replication factor.
+    #[error("W={w} exceeds N={n} in keyspace {keyspace}")]
     WAboveN { keyspace: String, w: u8, n: u8 },
-    /// A value limit of no use, or one that would not fit a message.
+    /// The value size limit is zero or too large to fit in a message.
     #[error(
-        "value limit {found} bytes of keyspace {keyspace} is not within 1 and {VALUE_BYTES_MAX}"
+        "invalid value size limit of {found} bytes for keyspace {keyspace}: must be between 1 \
+         and {VALUE_BYTES_MAX}"
     )]
     ValueBytesMax { keyspace: String, found: u32 },
-    /// The name is taken.
-    #[error("keyspace {name} exists")]
+    /// A keyspace with this name already exists.
+    #[error("keyspace {name} already exists")]
     KeyspaceExists { name: String },
-    /// Two names hash to one id.
-    #[error("keyspace {name} would share its id with keyspace {other}: choose another name")]
+    /// Two keyspace names hash to the same ID.
+    #[error("keyspace {name} would have the same ID as keyspace {other}; choose another name")]
     KeyspaceIdClash { name: String, other: String },
-    /// A depth that its parents cannot have led to.
+    /// The depth is inconsistent with the number of parents.
     #[error(
-        "depth {depth} with {parents} parents: 1 with none, 2 to {DEPTH_MAX} with 1 to {PARENTS_MAX}"
+        "invalid layout depth {depth} with {parents} parents: expected depth 1 with no parents, \
+         or depth 2 to {DEPTH_MAX} with 1 to {PARENTS_MAX} parents"
     )]
     Depth { depth: u64, parents: usize },
-    /// A keyspace created by no ancestor.
-    #[error("keyspace {keyspace} has stamp {stamp}, not within 1 and the depth {depth}")]
+    /// A keyspace's stamp is not the depth of this layout or of an ancestor.
+    #[error("invalid stamp {stamp} for keyspace {keyspace}: must be between 1 and the layout depth \
+         {depth}")]
     Stamp { keyspace: String, stamp: u64, depth: u64 },
-    /// A ring of too few partitions or too many.
-    #[error("2^{found} partitions are not within 2^{PARTITION_BITS} and 2^{PARTITION_BITS_MAX}")]
+    /// The number of partitions is out of range.
+    #[error("invalid partition count 2^{found}: must be between 2^{PARTITION_BITS} and \
+         2^{PARTITION_BITS_MAX}")]
     PartitionBits { found: u32 },
-    /// The bytes are not a layout.
-    #[error("not a layout: the first bytes are not `KVDL`")]
+    /// The bytes do not start with the layout magic number.
+    #[error("not a layout: the data does not start with `KVDL`")]
     Magic,
-    /// A layout of a later release.
-    #[error("layout version {found}: this version knows {} to {}", VERSION_PLAIN, VERSION)]
+    /// The encoding version is unknown, probably because it is from a later release.
+    #[error("unsupported layout version {found}: this build supports versions {} to {}", VERSION_PLAIN, VERSION)]
     Version { found: u8 },
-    /// A layout has one encoding, and this is not it.
-    #[error("layout version {found} for what an older one can say")]
+    /// The layout is not encoded in the oldest version that can represent it.
+    #[error("layout is encoded in version {found}, but its canonical encoding uses an older version")]
     NeedlessVersion { found: u8 },
-    /// The bytes end early.
-    #[error("layout cut short: {wanted} more bytes wanted, {left} left")]
+    /// The encoding is truncated.
+    #[error("layout is truncated: expected {wanted} more bytes, but only {left} remain")]
     Short { wanted: usize, left: usize },
-    /// The bytes go on.
-    #[error("{bytes} bytes follow the layout")]
+    /// Extra bytes follow the encoding.
+    #[error("unexpected {bytes} trailing bytes after the layout")]
     Trailing { bytes: usize },
-    /// A layout has one encoding, and this is not it.
-    #[error("the {what} of the layout are not in strictly ascending order")]
+    /// A list is not in the order that the canonical encoding requires.
+    #[error("the layout's {what} are not in strictly ascending order")]
     Order { what: &'static str },
-    /// Neither sloppy nor strict.
-    #[error("mode {found} of keyspace {keyspace}: 0 is sloppy, 1 is strict")]
+    /// The mode byte is unknown.
+    #[error("invalid mode {found} for keyspace {keyspace}: expected 0 (sloppy) or 1 (strict)")]
     Mode { keyspace: String, found: u8 },
-    /// No codec of this version.
-    #[error("compression {found} of keyspace {keyspace}: 0 is off, 1 is lz4, 2 is zstd")]
+    /// The compression byte is unknown.
+    #[error("invalid compression {found} for keyspace {keyspace}: expected 0 (off), 1 (lz4) or 2 \
+         (zstd)")]
     Compression { keyspace: String, found: u8 },
-    /// Longer than anybody waits.
-    #[error("the ttl of keyspace {keyspace} has to be {WANTED}")]
+    /// The default or maximum TTL exceeds the supported limit.
+    #[error("invalid TTL for keyspace {keyspace}: must be {WANTED}")]
     Ttl { keyspace: String },
-    /// The usual ttl would be refused.
-    #[error("the ttl of keyspace {keyspace} is above its longest")]
+    /// The default TTL exceeds the keyspace's maximum TTL.
+    #[error("the default TTL of keyspace {keyspace} exceeds its maximum TTL")]
     TtlAboveMax { keyspace: String },
-    /// Whatever it is asked for, a majority decides.
+    /// A linearizable keyspace must use strict mode with majority quorums.
     #[error(
-        "R and W of linearizable keyspace {keyspace} are a majority of N={n}: {majority}, and its mode stays"
+        "linearizable keyspace {keyspace} must use strict mode with R and W of {majority}, a \
+         majority of N={n}"
     )]
     Linearizable { keyspace: String, n: u8, majority: u8 },
-    /// No byte that a group can end with.
-    #[error("keys of keyspace {keyspace} can be grouped by one punctuation mark, such as / or :")]
+    /// The key group separator is not an ASCII punctuation character.
+    #[error("the key group separator of keyspace {keyspace} must be one punctuation character, such \
+         as / or :")]
     GroupBy { keyspace: String },
-    /// Its id would say that its keys lie otherwise than they do.
-    #[error("the id of keyspace {keyspace} is reserved: choose another name")]
+    /// The keyspace's ID happens to contain a key group or linearizable marker that does not match
+    /// its settings.
+    #[error("the name of keyspace {keyspace} maps to a reserved ID; choose another name")]
     KeyspaceIdReserved { keyspace: String },
-    /// Neither siblings nor newest.
-    #[error("conflicts {found} of keyspace {keyspace}: 0 is siblings, 1 is newest")]
+    /// The conflict resolution byte is unknown.
+    #[error("invalid conflict policy {found} for keyspace {keyspace}: expected 0 (siblings), 1 \
+         (last-write-wins) or, since layout version 6, 2 (linearizable)")]
     Conflicts { keyspace: String, found: u8 },
-    /// One table for every N in use, no other.
-    #[error("the tables are for N of {found:?}, the keyspaces use {wanted:?}")]
+    /// The layout does not have exactly one table for each replication factor in use.
+    #[error("the layout has partition tables for N={found:?}, but its keyspaces use N={wanted:?}")]
     Tables { found: Vec<u8>, wanted: Vec<u8> },
-    /// A row names a node twice, or one that is no member.
-    #[error("row {partition} of the table for N={n} names a node twice or no member: {row:?}")]
+    /// A table row contains a duplicate slot or a slot without a member.
+    #[error("row {partition} of the partition table for N={n} contains a duplicate or unknown node: \
+         {row:?}")]
     Row { n: u8, partition: u32, row: Vec<u16> },
-    /// Heads of two clusters.
-    #[error("cluster {ours} and cluster {theirs} cannot be merged")]
+    /// The layouts to merge belong to different clusters.
+    #[error("cannot merge layouts of different clusters: {ours} and {theirs}")]
     ClusterDiffers { ours: String, theirs: String },
-    /// Nothing to change.
-    #[error("there is no keyspace `{name}` to change")]
+    /// The keyspace to change does not exist.
+    #[error("cannot change keyspace `{name}`: it does not exist")]
     NoSuchKeyspace { name: String },
-    /// One is said to be there and to be gone, or two have one name.
-    #[error("the keyspace `{name}` is there twice, or both there and dropped")]
+    /// Two keyspaces have the same name, or one is listed as both live and dropped.
+    #[error("keyspace `{name}` is listed twice, or as both live and dropped")]
     KeyspaceTwice { name: String },
-    /// Nobody to change or remove.
-    #[error("there is no member {uid}")]
+    /// The node to change or remove is not a member.
+    #[error("node {uid} is not a cluster member")]
     NoSuchMember { uid: Uid },
-    /// Copies that touch no zone, or more than a key has.
-    #[error("a spread over {found} zones is not within 1 and {N_MAX}")]
+    /// The zone spread is zero or exceeds the maximum replication factor.
+    #[error("invalid zone spread {found}: must be between 1 and {N_MAX}")]
     Spread { found: u8 },
-    /// Above [`NOTE_BYTES_MAX`].
-    #[error("a note of {found} bytes is above the {NOTE_BYTES_MAX} allowed")]
+    /// The note exceeds [`NOTE_BYTES_MAX`].
+    #[error("layout note of {found} bytes exceeds the limit of {NOTE_BYTES_MAX} bytes")]
     Note { found: usize },
-    /// A node is a member and was removed.
-    #[error("node {uid} is a member, and removed")]
+    /// A node is listed as both a member and removed.
+    #[error("node {uid} is listed as both a member and removed")]
     BothThereAndRemoved { uid: Uid },
-    /// No table can be made.
+    /// The partition table cannot be planned.
     #[error(transparent)]
     Plan(#[from] PlanError),
 }

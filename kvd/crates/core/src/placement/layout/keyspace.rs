@@ -1,4 +1,4 @@
-//! Keyspaces: how the keys in them are kept.
+//! Keyspace definitions: replication, conflict resolution, compression and limits.
 
 use super::error::LayoutError;
 use super::limits::{N_MAX, VALUE_BYTES_MAX};
@@ -7,68 +7,74 @@ use crate::id::KeyspaceId;
 use crate::value::Codec;
 use proto_base::ttl::TTL_MS_MAX;
 
-/// Whether fallbacks may stand in for replicas that are down.
+/// The quorum mode, which determines whether fallbacks may replace replicas that are down.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Mode {
-    /// They may, keeping hints: available, and R+W>N does not promise the newest value.
+    /// Fallbacks accept writes as hints. The keyspace stays available, but R + W > N does not
+    /// guarantee that reads see the latest write.
     Sloppy,
-    /// They may not: R+W>N reads the newest value, or fails.
+    /// Fallbacks are not used. With R + W > N, a read returns the latest write or fails.
     Strict,
 }
 
-/// What comes of writes that do not know of each other.
+/// The policy for resolving concurrent writes.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub enum Conflicts {
-    /// Both stay, until a write replaces what it has seen.
+    /// Concurrent writes are kept as siblings until a write whose context covers them replaces
+    /// them.
     #[default]
     Siblings,
-    /// The newest wins.
+    /// The write with the latest timestamp wins.
     Newest,
-    /// There are none: the keyspace is linearizable. Its mode is strict, and R and W are majorities.
+    /// Writes are ordered by consensus and never conflict. The mode is strict, and R and W are
+    /// majorities.
     Never,
 }
 
-/// A named policy of how keys are kept.
+/// A named set of keys with its own replication and storage settings.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Keyspace {
-    /// Unique in the cluster.
+    /// The keyspace's name, which is unique in the cluster.
     pub name: String,
-    /// Copies of each key, 1 to [`N_MAX`].
+    /// The replication factor, from 1 to [`N_MAX`].
     pub n: u8,
-    /// Answers a read waits for, 1 to `n`.
+    /// The number of responses that a read waits for, from 1 to `n`.
     pub r: u8,
-    /// Acknowledgements a write waits for, 1 to `n`.
+    /// The number of acknowledgements that a write waits for, from 1 to `n`.
     pub w: u8,
-    /// Whether fallbacks count.
+    /// The quorum mode, sloppy or strict.
     pub mode: Mode,
-    /// What compresses its values; `None`: nothing does.
+    /// The compression codec for values, or `None` to store them uncompressed.
     pub compression: Option<Codec>,
-    /// What comes of conflicting writes. Fixed when it is made.
+    /// The conflict resolution policy. It cannot be changed after creation.
     pub conflicts: Conflicts,
-    /// The byte through which a key names its group; `None`: each key lies by itself. Fixed when it is made.
+    /// The separator that ends the group prefix of each key, or `None` if keys are placed
+    /// individually. It cannot be changed after creation.
     pub group_by: Option<u8>,
-    /// How long a value is there whose put does not say, milliseconds; 0: for good.
+    /// The default TTL for puts that do not specify one, in milliseconds; 0 means no expiry.
     pub ttl_ms: u64,
-    /// No value is there for longer, milliseconds; 0: it may be.
+    /// The maximum TTL, in milliseconds; 0 means no limit.
     pub ttl_max_ms: u64,
-    /// Largest value, bytes, 1 to [`VALUE_BYTES_MAX`].
+    /// The maximum value size, from 1 to [`VALUE_BYTES_MAX`] bytes.
     pub value_bytes_max: u32,
-    /// Depth of the layout that last changed it; set by that layout, whatever it was before.
+    /// The depth of the layout that last changed the keyspace. That layout overwrites any value set
+    /// by the caller.
     pub stamp: u64,
-    /// How many of this name were dropped before; set by the layout that makes it.
+    /// The number of earlier keyspaces with this name that were dropped. It is set by the layout
+    /// that creates the keyspace.
     pub generation: u32,
-    /// What it was called when it was made, if another has that name by now: see
+    /// The keyspace's name at creation, if a merge renamed it to resolve a name conflict. See
     /// [`Layout::merge`](super::Layout::merge).
     pub made_as: Option<String>,
 }
 
 impl Keyspace {
-    /// The id stored with its keys.
+    /// Returns the keyspace ID that is stored with each key.
     pub fn id(&self) -> KeyspaceId {
         id_of_keyspace(self.first_name(), self.generation, (self.group_by, self.is_linearizable()))
     }
 
-    /// Whether its replicas agree on one value for each key.
+    /// Returns whether the keyspace uses consensus to order the writes to each key.
     pub fn is_linearizable(&self) -> bool {
         self.conflicts == Conflicts::Never
     }
@@ -77,8 +83,8 @@ impl Keyspace {
         self.made_as.as_ref().unwrap_or(&self.name)
     }
 
-    /// How long the value of a put is there that asks for so long, or does not say; 0: for good. `None`: it may not
-    /// be there for so long.
+    /// Returns the TTL for a put that requests `requested_ms`, or the default TTL if it requests
+    /// none. 0 means no expiry. Returns `None` if the TTL would exceed the keyspace's maximum.
     pub fn ttl_of(&self, asked_ms: Option<u64>) -> Option<u64> {
         let usual = if self.ttl_ms > 0 { self.ttl_ms } else { self.ttl_max_ms };
         let ttl_ms = asked_ms.unwrap_or(usual);
@@ -86,10 +92,11 @@ impl Keyspace {
         is_allowed.then_some(ttl_ms)
     }
 
-    /// Whether name, N, R, W and limits are allowed, in a cluster of any size.
+    /// Validates the name, N, R, W and limits, independently of the cluster's size.
     ///
     /// # Errors
-    /// The first one that is not.
+    ///
+    /// Returns the first violation found.
     pub fn check(&self) -> Result<(), LayoutError> {
         check_name("keyspace", &self.name)?;
         let (keyspace, n, r, w) = (self.name.clone(), self.n, self.r, self.w);
@@ -126,14 +133,15 @@ impl Keyspace {
     }
 }
 
-/// A keyspace made anew is another than the one that was dropped: what somebody still holds of that
-/// must not be read in it, nor what is put into it be taken away as a rest of that.
+/// Computes a keyspace's ID. A recreated keyspace gets a different ID from the dropped one, so that
+/// leftover data of the old keyspace is never read as part of the new one, and new data is never
+/// cleaned up as a leftover.
 fn id_of_keyspace(
     name: &str,
     generation: u32,
     (group_by, is_linearizable): (Option<u8>, bool),
 ) -> KeyspaceId {
-    let anew = (generation > 0).then(|| format!("{name}\0{generation}")); // no name has a zero byte
+    let anew = (generation > 0).then(|| format!("{name}\0{generation}")); // names cannot contain a zero byte
     let name = anew.as_deref().unwrap_or(name);
     match group_by.is_some() || is_linearizable {
         false => KeyspaceId::of(name),
@@ -141,19 +149,20 @@ fn id_of_keyspace(
     }
 }
 
-/// Whether keys may be grouped by this byte: one that can be typed, and seen.
+/// Returns whether a byte can be a key group separator. It must be ASCII punctuation, so that it is
+/// visible and easy to type.
 fn is_separator(byte: u8) -> bool {
     byte.is_ascii_punctuation()
 }
 
-/// A keyspace that is no more.
+/// The record of a dropped keyspace.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct Dropped {
     pub(super) name: String,
     pub(super) generation: u32,
     pub(super) group_by: Option<u8>,
     pub(super) was_linearizable: bool,
-    /// At what depth it was dropped.
+    /// The depth of the layout that dropped the keyspace.
     pub(super) stamp: u64,
 }
 

@@ -1,63 +1,65 @@
-//! What a layout may hold.
+//! Layout limits and encoding versions.
 
-/// A ring begins with 2^this partitions.
+/// The base-2 logarithm of the initial number of partitions.
 pub const PARTITION_BITS: u32 = 8;
 
-/// At most so many.
+/// The base-2 logarithm of the maximum number of partitions.
 pub const PARTITION_BITS_MAX: u32 = 20;
 
-/// Removed nodes that are remembered, so that one which returns is told why it is refused.
+/// The maximum number of removed nodes that a layout records. The record lets the cluster explain
+/// the rejection to a removed node that reconnects.
 pub const REMOVED_MAX: usize = 4096;
 
-/// Longest note of a layout, bytes.
+/// The maximum size of a layout's note, in bytes.
 pub const NOTE_BYTES_MAX: usize = 64 * 1024;
 
-/// Most heads that are merged at once.
+/// The maximum number of heads in one merge.
 pub const PARENTS_MAX: usize = 16;
 
-/// Most copies of a key a keyspace may ask for.
+/// The maximum replication factor of a keyspace.
 pub const N_MAX: u8 = 7;
 
-/// Most members; more are refused. Their addresses and names then fit 2 MiB of layout.
+/// The maximum number of members. At this limit, their names and addresses fit in 2 MiB.
 pub const MEMBERS_MAX: usize = 4096;
 
-/// Most keyspaces an operator may create; more are refused.
+/// The maximum number of keyspaces that operators may create.
 pub const KEYSPACES_MAX: usize = 256;
 
-/// Most keyspaces a layout may hold. Above [`KEYSPACES_MAX`] because sides of a split may each
-/// reach that one, and a join must not fail for it: two heads would then never become one. At
-/// this bound the join is refused, and an operator has to mend it.
+/// The maximum number of keyspaces in a layout. It is higher than [`KEYSPACES_MAX`] because each
+/// side of a network partition may reach that limit, and the two heads would never converge if the
+/// merge failed. A merge above this limit does fail and requires operator intervention.
 pub const KEYSPACES_JOINED_MAX: usize = 4096;
 
-/// Longest name of a cluster, node, zone or keyspace, bytes.
+/// The maximum length of a cluster, node, zone or keyspace name, in bytes.
 pub const NAME_BYTES_MAX: usize = 64;
 
-/// Longest address, bytes.
+/// The maximum length of a node address, in bytes.
 pub const ADDRESS_BYTES_MAX: usize = 255;
 
-/// Largest value a keyspace may allow, bytes.
+/// The highest value size limit that a keyspace may set, in bytes.
 pub const VALUE_BYTES_MAX: u32 = proto_base::VALUE_BYTES_MAX;
 
-/// The keyspace every cluster has, used where a client names none.
+/// The name of the keyspace that every cluster has. It is used when a client does not specify one.
 pub const DEFAULT_KEYSPACE: &str = "default";
 
-/// Most layouts in a line of descent; no operator gets there, so a deeper one is damage.
+/// The maximum layout depth. It is unreachable in practice, so a greater depth indicates
+/// corruption.
 pub(super) const DEPTH_MAX: u64 = 1 << 48;
 
-/// The newest version of its bytes, the one with keyspaces whose keys lie in groups, or that have a longest ttl.
+/// The latest encoding version. It adds key groups, linearizable keyspaces and the maximum TTL.
 pub(super) const VERSION: u8 = 6;
 
-/// The version with keyspaces in which the newest write wins, or values end.
+/// The encoding version that adds last-write-wins keyspaces and the default TTL.
 pub(super) const VERSION_TERMS: u8 = 5;
 
-/// The version with keyspaces made anew.
+/// The encoding version that adds keyspace generations, for recreated keyspaces.
 pub(super) const VERSION_ANEW: u8 = 4;
 
-/// The version with removed nodes, stamps, spread and a note.
+/// The encoding version that adds removed nodes, stamps, the zone spread and the note.
 pub(super) const VERSION_STAMPED: u8 = 3;
 
-/// The version with compression, and nothing else that version 1 has not.
+/// The encoding version that adds keyspace compression.
 pub(super) const VERSION_COMPRESSED: u8 = 2;
 
-/// The first one.
+/// The first encoding version.
 pub(super) const VERSION_PLAIN: u8 = 1;

@@ -1,11 +1,12 @@
-//! The layout: the one replicated document of cluster facts. Who is a member, which keyspaces there
-//! are, and which node holds which partition.
+//! The layout: the replicated document that records the cluster's members, its keyspaces, and which
+//! nodes store each partition.
 //!
-//! A layout never changes. A change makes a child, one deeper, that names its parents; its id is a
-//! hash of its bytes, so equal ids are equal layouts. Nobody leads: two children made on two sides
-//! of a split are merged by [`Layout::merge`], and every node that knows both makes the same
-//! document of them, byte for byte. Which layouts count beside the newest, while copies move, is
-//! told by [`super::history`].
+//! A layout is immutable. A change creates a child layout that is one level deeper and names its
+//! parents. A layout's ID is a hash of its encoding, so equal IDs mean equal layouts.
+//!
+//! There is no leader. Children created on two sides of a network partition are combined by
+//! [`Layout::merge`], which produces the same bytes on every node that knows both.
+//! [`super::history`] tracks which older layouts remain active during rebalancing.
 
 mod change;
 mod check;
@@ -39,24 +40,27 @@ use proto_base::token::Token;
 use sha2::{Digest, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What stamps the members of a first layout.
+/// The stamp of the members and keyspaces in a cluster's first layout.
 const STAMP_FIRST: u64 = 1;
 
-/// As many zones as there are: what layouts had before they said it.
+/// The zone spread of layouts encoded before the field existed: use as many zones as are available.
 const SPREAD_OLD: (u8, u64) = (N_MAX, STAMP_FIRST);
 
-/// A node that is no member any more. It never comes back: whoever returns is another node.
+/// The record of a removed node. A removed node never rejoins; a host that returns joins as a new
+/// node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Removed {
-    /// What people called it.
+    /// The node's name when it was removed.
     pub name: String,
-    /// Depth of the layout that removed it.
+    /// The depth of the layout that removed the node.
     pub stamp: u64,
-    /// It was dead, and gave nothing away: nobody waits for it.
+    /// Whether the node was removed as dead, without handing off its data. No transition waits for
+    /// a lost node.
     pub lost: bool,
 }
 
-/// One version of the cluster's facts; see the module's head.
+/// One version of the cluster's members, keyspaces and partition tables. See the module
+/// documentation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Layout {
     id: LayoutId,
@@ -64,27 +68,30 @@ pub struct Layout {
     depth: u64,
     cluster_name: String,
     partition_bits: u32,
-    /// Zones that a row must touch where there are as many, and the depth at which that was said.
+    /// The number of zones that a partition's replicas must span if that many exist, and the depth
+    /// at which this was set.
     spread: (u8, u64),
-    /// What its maker says of it; nothing here reads it.
+    /// An opaque note from the layout's creator. This crate does not interpret it.
     note: Vec<u8>,
     members: Vec<Member>,
-    /// Depth of the layout that last changed a member, where it is not 1.
+    /// The depth of the layout that last changed each member. Members with a stamp of 1 are
+    /// omitted.
     stamps: BTreeMap<Uid, u64>,
     removed: BTreeMap<Uid, Removed>,
     keyspaces: BTreeMap<KeyspaceId, Keyspace>,
-    /// Keyspaces that were dropped.
+    /// The keyspaces that have been dropped.
     dropped: BTreeMap<KeyspaceId, Dropped>,
     tables: BTreeMap<u8, Table>,
 }
 
 impl Layout {
-    /// The first layout of a cluster, depth 1, its table planned. `default_keyspace` has to be
-    /// named [`DEFAULT_KEYSPACE`].
+    /// Creates the first layout of a cluster, with depth 1 and a planned partition table.
+    /// `default_keyspace` must be named [`DEFAULT_KEYSPACE`].
     ///
     /// # Errors
-    /// No members, two of one uid, name or address, an N above their number, or a field that is not
-    /// allowed.
+    ///
+    /// Fails if there are no members, two members share a UID, name or address, N exceeds the
+    /// number of members, or a field is invalid.
     pub fn genesis(
         cluster_name: &str,
         mut members: Vec<Member>,
@@ -113,7 +120,7 @@ impl Layout {
         layout.seal()
     }
 
-    /// Checks everything and names the layout.
+    /// Validates the layout and computes its ID.
     fn seal(mut self) -> Result<Self, LayoutError> {
         self.check_facts()?;
         self.check_tables()?;
@@ -129,89 +136,92 @@ impl Layout {
         self.stamps.get(&uid).copied().unwrap_or(STAMP_FIRST)
     }
 
-    /// A hash of [`Layout::encode`].
+    /// Returns the layout's ID, which is a hash of [`Layout::encode`].
     pub fn id(&self) -> LayoutId {
         self.id
     }
 
-    /// None at the first layout, two or more at a merge; ascending.
+    /// Returns the parent IDs in ascending order. The first layout has none, and a merge has two or
+    /// more.
     pub fn parents(&self) -> &[LayoutId] {
         &self.parents
     }
 
-    /// 1 at the first layout, one more than the deepest parent elsewhere.
+    /// Returns the depth: 1 for the first layout, and otherwise one more than that of the deepest
+    /// parent.
     pub fn depth(&self) -> u64 {
         self.depth
     }
 
-    /// What people call the cluster.
+    /// Returns the name of the cluster.
     pub fn cluster_name(&self) -> &str {
         &self.cluster_name
     }
 
-    /// The ring has 2^this partitions.
+    /// Returns the base-2 logarithm of the number of partitions.
     pub fn partition_bits(&self) -> u32 {
         self.partition_bits
     }
 
-    /// Number of partitions, Q.
+    /// Returns the number of partitions, Q.
     pub fn partitions(&self) -> u32 {
         1 << self.partition_bits
     }
 
-    /// Zones that the copies of a partition must touch, where there are as many.
+    /// Returns the number of zones that a partition's replicas must span, if that many zones exist.
     pub fn spread(&self) -> u8 {
         self.spread.0
     }
 
-    /// What its maker said of it.
+    /// Returns the note that the layout's creator attached.
     pub fn note(&self) -> &[u8] {
         &self.note
     }
 
-    /// Nodes that are no members any more.
+    /// Returns the nodes that have been removed.
     pub fn removed(&self) -> &BTreeMap<Uid, Removed> {
         &self.removed
     }
 
-    /// Keyspaces that were dropped.
+    /// Returns the IDs of the keyspaces that have been dropped.
     pub fn dropped(&self) -> impl Iterator<Item = KeyspaceId> {
         self.dropped.keys().copied()
     }
 
-    /// Whether this node is dead and removed: nobody waits for it.
+    /// Returns whether the node was removed as dead.
     pub fn is_lost(&self, uid: Uid) -> bool {
         self.removed.get(&uid).is_some_and(|removed| removed.lost)
     }
 
-    /// All members in order of uid: the position is the slot.
+    /// Returns all members, ordered by UID. A member's index is its slot in the tables.
     pub fn members(&self) -> &[Member] {
         &self.members
     }
 
-    /// All keyspaces.
+    /// Returns all keyspaces, by ID.
     pub fn keyspaces(&self) -> &BTreeMap<KeyspaceId, Keyspace> {
         &self.keyspaces
     }
 
-    /// The tables by N: one for every N that a keyspace has.
+    /// Returns the partition tables, one for each replication factor in use.
     pub fn tables(&self) -> &BTreeMap<u8, Table> {
         &self.tables
     }
 
-    /// The keyspace called `name`.
+    /// Returns the keyspace with the given name.
     pub fn keyspace(&self, name: &str) -> Option<&Keyspace> {
         // Another name may hash to the same id.
         let first = self.keyspace_by_id(KeyspaceId::of(name)).filter(|it| it.name == name);
         first.or_else(|| self.keyspaces.values().find(|it| it.name == name))
     }
 
-    /// The keyspace of `id`.
+    /// Returns the keyspace with the given ID.
     pub fn keyspace_by_id(&self, id: KeyspaceId) -> Option<&Keyspace> {
         self.keyspaces.get(&id)
     }
 
-    /// Whether it says the same as its parent `before`, but for where nodes are.
+    /// Returns whether this layout differs from its parent `before` in nothing but member
+    /// addresses.
     pub fn differs_by_addresses(&self, before: &Self) -> bool {
         let elsewhere = |(now, was): (&Member, &Member)| {
             *now == Member { address: now.address.clone(), ..was.clone() }
@@ -222,39 +232,41 @@ impl Layout {
             && (&self.dropped, self.spread) == (&before.dropped, before.spread)
     }
 
-    /// The member of `uid`.
+    /// Returns the member with the given UID.
     pub fn member(&self, uid: Uid) -> Option<&Member> {
         self.slot(uid).map(|slot| &self.members[usize::from(slot)])
     }
 
-    /// The member called `name`.
+    /// Returns the member with the given name.
     pub fn member_named(&self, name: &str) -> Option<&Member> {
         self.members.iter().find(|member| member.name == name)
     }
 
-    /// The slot of `uid` in the tables.
+    /// Returns the member's slot in the partition tables.
     pub fn slot(&self, uid: Uid) -> Option<u16> {
         let found = self.members.binary_search_by_key(&uid, |member| member.uid);
         found.ok().map(|slot| slot as u16)
     }
 
-    /// The partition `token` lies in.
+    /// Returns the partition that contains `token`.
     pub fn partition_of(&self, token: Token) -> u32 {
         token.partition(self.partition_bits)
     }
 
-    /// The slots that hold `partition` in keyspaces of `n` copies. A table exists for the N of
-    /// every keyspace of this layout; to ask for another is a bug, and panics.
+    /// Returns the slots of the replicas of `partition` for replication factor `n`. Panics if no
+    /// keyspace in this layout has that replication factor.
     pub fn row(&self, n: u8, partition: u32) -> &[u16] {
         self.table(n).row(partition)
     }
 
-    /// The members that hold `partition` in keyspaces of `n` copies; `n` as in [`Layout::row`].
+    /// Returns the replicas of `partition` for replication factor `n`. Panics under the same
+    /// condition as [`Layout::row`].
     pub fn replicas(&self, n: u8, partition: u32) -> impl Iterator<Item = &Member> {
         self.row(n, partition).iter().map(|&slot| &self.members[usize::from(slot)])
     }
 
-    /// How many partitions each slot holds in keyspaces of `n` copies; `n` as in [`Layout::row`].
+    /// Returns the number of partitions that each slot stores for replication factor `n`. Panics
+    /// under the same condition as [`Layout::row`].
     pub fn copies(&self, n: u8) -> Vec<u32> {
         let mut copies = vec![0; self.members.len()];
         for &slot in self.table(n).slots() {
@@ -263,20 +275,20 @@ impl Layout {
         copies
     }
 
-    /// How many partitions each slot should hold: its share by weight, as far as zones are kept
-    /// apart; `n` as in [`Layout::row`].
+    /// Returns the number of partitions that each slot should store: its share by weight, subject
+    /// to the zone constraints. Panics under the same condition as [`Layout::row`].
     pub fn fair_ratio(&self, n: u8) -> Vec<Share> {
         let (n, bits) = (self.table(n).n(), self.partition_bits);
         let shares = planner::fair_shares(&self.members, n, bits, self.spread.0);
-        shares.expect("there are members for every table")
+        shares.expect("a layout should have enough members for each of its tables")
     }
 
     fn table(&self, n: u8) -> &Table {
-        self.tables.get(&n).expect("a layout has a table for the N of each of its keyspaces")
+        self.tables.get(&n).expect("a layout should have a table for the N of each keyspace")
     }
 }
 
 fn id_of(bytes: &[u8]) -> LayoutId {
     let hash: [u8; 32] = Sha256::digest(bytes).into();
-    LayoutId::from_bytes(*hash.first_chunk().expect("32 bytes begin with 16"))
+    LayoutId::from_bytes(*hash.first_chunk().expect("a SHA-256 digest should have at least 16 bytes"))
 }

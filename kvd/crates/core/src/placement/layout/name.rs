@@ -1,9 +1,9 @@
-//! What people call things, and where nodes are reached.
+//! Validation of names and node addresses.
 
 use super::error::LayoutError;
 use super::limits::{ADDRESS_BYTES_MAX, NAME_BYTES_MAX};
 
-/// Whether a node, zone, keyspace or cluster can be called so.
+/// Returns whether `name` is a valid node, zone, keyspace or cluster name.
 pub fn is_name(name: &str) -> bool {
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(allowed)
@@ -16,14 +16,14 @@ pub(super) fn check_name(what: &'static str, name: &str) -> Result<(), LayoutErr
     }
 }
 
-/// Whether this is HOST:PORT. Whether the host exists is the network's to say.
+/// Returns whether `address` has the form HOST:PORT. The host is not resolved.
 pub(super) fn is_address(address: &str) -> bool {
     let Some((host, port)) = address.rsplit_once(':') else {
         return false;
     };
     let digits = port.bytes().all(|byte| byte.is_ascii_digit());
     let port = port.parse::<u16>().is_ok_and(|port| digits && port != 0);
-    // Unbracketed, the last group of an IPv6 host would be taken for the port.
+    // An IPv6 host needs brackets, because its last group would otherwise be parsed as the port.
     let bracketed = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
     let plain = !host.contains([':', '[', ']']);
     let host = bracketed.or(plain.then_some(host)).unwrap_or("");

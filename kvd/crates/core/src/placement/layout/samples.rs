@@ -6,10 +6,11 @@ use super::{
 };
 use crate::id::Uid;
 
-/// One member for each weight, dealt over `zones` zones; `seed` makes other uids.
+/// Returns one member per weight, assigned round-robin to `zones` zones. `seed` varies the UIDs.
 pub fn members(weights: &[u32], zones: usize, seed: u64) -> Vec<Member> {
     let member = |(i, &weight): (usize, &u32)| Member {
-        // Fibonacci hashing: any scatter does, so that order of uids is not order of weights.
+        // Fibonacci hashing scatters the UIDs, so that their order differs from the order of the
+        // weights.
         uid: Uid((u128::from(seed) + i as u128 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c)),
         name: format!("n{i}"),
         address: format!("10.0.0.{i}:7400"),
@@ -45,14 +46,14 @@ pub fn keyspace(name: &str, n: u8) -> Keyspace {
     }
 }
 
-/// A first layout whose default keyspace has N=3.
+/// Returns an initial layout whose default keyspace has N=3.
 pub fn layout(weights: &[u32], zones: usize) -> Layout {
     let default = keyspace(DEFAULT_KEYSPACE, 3);
-    Layout::genesis("test", members(weights, zones, 0), default).expect("the sample is valid")
+    Layout::genesis("test", members(weights, zones, 0), default).expect("the sample layout should be valid")
 }
 
 impl Layout {
-    /// A child with one keyspace more.
+    /// Returns a child layout with an additional keyspace.
     pub fn with_keyspace(&self, keyspace: Keyspace) -> Result<Self, LayoutError> {
         self.changed(&[Change::CreateKeyspace(keyspace)], Vec::new(), None)
     }

@@ -1,4 +1,4 @@
-//! The layout and its changes, by example and by property.
+//! Example-based and property tests for layouts and layout changes.
 
 use super::encoding::MAGIC;
 use super::limits::{VERSION, VERSION_PLAIN};
@@ -30,7 +30,7 @@ fn with_first(change: impl FnOnce(&mut Member)) -> String {
     genesis(members).unwrap_err().to_string()
 }
 
-/// As it was before layouts said how zones are spread over.
+/// Returns the layout as it would have been before the zone spread field existed.
 fn as_of_old(layout: Layout) -> Layout {
     Layout { spread: SPREAD_OLD, ..layout }.seal().unwrap()
 }
@@ -65,25 +65,25 @@ fn the_order_in_which_members_are_given_does_not_matter() {
 
 #[test]
 fn a_refusal_says_what_is_allowed() {
-    assert_eq!(with_default(|k| k.w = 4), "W=4 is above N=3 in keyspace default");
-    assert_eq!(with_default(|k| k.r = 4), "R=4 is above N=3 in keyspace default");
-    assert_eq!(with_default(|k| k.r = 0), "R=0 of keyspace default is not within 1 and N=3");
-    assert_eq!(with_default(|k| k.w = 0), "W=0 of keyspace default is not within 1 and N=3");
-    assert_eq!(with_default(|k| k.n = 8), "N=8 of keyspace default is not within 1 and 7");
-    let needs = "N=4 of keyspace default needs 4 nodes, there are 3";
+    assert_eq!(with_default(|k| k.w = 4), "W=4 exceeds N=3 in keyspace default");
+    assert_eq!(with_default(|k| k.r = 4), "R=4 exceeds N=3 in keyspace default");
+    assert_eq!(with_default(|k| k.r = 0), "invalid R=0 for keyspace default: must be between 1 and N=3");
+    assert_eq!(with_default(|k| k.w = 0), "invalid W=0 for keyspace default: must be between 1 and N=3");
+    assert_eq!(with_default(|k| k.n = 8), "invalid N=8 for keyspace default: must be between 1 and 7");
+    let needs = "keyspace default with N=4 needs 4 nodes, but the cluster has 3";
     assert_eq!(with_default(|k| k.n = 4), needs);
-    let limit = "value limit 0 bytes of keyspace default is not within 1 and 8388608";
+    let limit = "invalid value size limit of 0 bytes for keyspace default: must be between 1 and 8388608";
     assert_eq!(with_default(|k| k.value_bytes_max = 0), limit);
     assert_eq!(with_default(|k| k.name = "x".into()), "the keyspace `default` is missing");
-    let name = "keyspace name `a b` is not allowed: 1 to 64 of A-Z a-z 0-9 . _ -";
+    let name = "invalid keyspace name `a b`: must be 1 to 64 characters from A-Z a-z 0-9 . _ -";
     assert_eq!(with_default(|k| k.name = "a b".into()), name);
     assert_eq!(with_first(|m| m.weight = 0), {
         let name = &members(&[1; 3], 1, 0)[0].name;
-        format!("weight 0 of node {name} is not within 1 and 1000000")
+        format!("invalid weight 0 for node {name}: must be between 1 and 1000000")
     });
     assert_eq!(genesis(Vec::new()).unwrap_err(), LayoutError::NoMembers);
     let many = genesis(members(&vec![1; MEMBERS_MAX + 1], 1, 0)).unwrap_err();
-    assert_eq!(many.to_string(), "4097 members are above the 4096 allowed");
+    assert_eq!(many.to_string(), "too many members: 4097 exceeds the limit of 4096");
 }
 
 #[test]
@@ -91,11 +91,11 @@ fn members_are_told_apart_by_uid_name_and_address() {
     let all = members(&[1; 3], 1, 0);
     let last = all[2].clone();
     let same_uid = with_first(|member| member.uid = last.uid);
-    assert_eq!(same_uid, format!("two members have the uid {}", last.uid));
+    assert_eq!(same_uid, format!("two members have the same uid: {}", last.uid));
     let same_name = with_first(|member| member.name = last.name.clone());
-    assert_eq!(same_name, format!("two members have the name {}", last.name));
+    assert_eq!(same_name, format!("two members have the same name: {}", last.name));
     let same_address = with_first(|member| member.address = last.address.clone());
-    assert_eq!(same_address, format!("two members have the address {}", last.address));
+    assert_eq!(same_address, format!("two members have the same address: {}", last.address));
 }
 
 #[test]
@@ -134,7 +134,7 @@ fn an_operator_stops_at_the_bound_of_keyspaces_but_a_join_does_not() {
     };
     let (left, right) = (fill("left"), fill("right"));
     let full = left.with_keyspace(keyspace("more", 3)).unwrap_err();
-    assert_eq!(full.to_string(), "257 keyspaces are above the 256 allowed");
+    assert_eq!(full.to_string(), "too many keyspaces: 257 exceeds the limit of 256");
     let both = merged(&left, &right);
     assert_eq!(both.keyspaces().len(), 2 * KEYSPACES_MAX - 1);
     assert_eq!(Layout::decode(&both.encode()).unwrap(), both);
@@ -178,7 +178,7 @@ fn compressing(keyspace: Keyspace, number: usize) -> Keyspace {
 #[test]
 fn only_what_needs_it_is_of_a_newer_version() {
     let newest = three().with_keyspace(keyspace("k", 1)).unwrap();
-    assert_eq!(newest.encode()[4], 3, "it says how zones are spread over");
+    assert_eq!(newest.encode()[4], 3, "the zone spread should require version 3");
     let plain = as_of_old(newest);
     assert_eq!(plain.encode()[4], 1);
     assert_eq!(Layout::decode(&plain.encode()).unwrap(), plain);
@@ -186,7 +186,7 @@ fn only_what_needs_it_is_of_a_newer_version() {
     let lz4 = as_of_old(lz4);
     let mut bytes = lz4.encode();
     assert_eq!(bytes[4], 2);
-    // The bytes of `k` in the list: name, N, R, W, mode, compression.
+    // Find the encoding of keyspace `k`: name, N, R, W and mode, followed by the compression byte.
     let k = bytes.windows(6).position(|bytes| bytes == b"\x01k\x01\x01\x01\x00").unwrap();
     bytes[k + 6] = 3;
     let unknown = LayoutError::Compression { keyspace: "k".into(), found: 3 };
@@ -312,7 +312,7 @@ fn a_keyspace_made_anew_is_another() {
     assert_eq!(BTreeSet::from([id(&first), id(&second), id(&third)]).len(), 3);
     assert_eq!(third.dropped().collect::<BTreeSet<_>>(), [id(&first), id(&second)].into());
     assert_eq!(Layout::decode(&third.encode()).unwrap(), third);
-    // A side that did not hear of it goes on with the old one.
+    // A side that has not seen the drop keeps changing the old keyspace.
     let tuned = Keyspace { r: 2, ..first.keyspace("logs").unwrap().clone() };
     let mut beside = first.clone();
     for r in [1, 2, 1, 2] {
@@ -354,12 +354,12 @@ fn of_two_keyspaces_made_under_one_name_both_stay() {
     assert_eq!(one, merged(&grouped, &plain));
     assert_eq!(Layout::decode(&one.encode()).unwrap(), one);
     let ids = |layout: &Layout| layout.keyspaces().keys().copied().collect::<BTreeSet<_>>();
-    assert_eq!(ids(&one), &ids(&plain) | &ids(&grouped), "nothing that was put is lost");
+    assert_eq!(ids(&one), &ids(&plain) | &ids(&grouped), "both keyspaces should survive the merge");
     let named = one.keyspace("events").unwrap().id();
     let other = one.keyspaces().values().find(|it| it.made_as.is_some()).unwrap();
     assert_ne!(other.id(), named);
     assert_eq!(other.name, format!("{:016x}", other.id().0));
-    // Dropped, and made anew, it is another than either.
+    // The renamed keyspace can be dropped without affecting the other.
     let dropped = one.changed(&[Change::DropKeyspace(other.id())], Vec::new(), None).unwrap();
     assert_eq!(dropped.keyspaces().len(), 2);
 }

@@ -1,28 +1,28 @@
-//! Augmenting: moves that reach what direct ones cannot, along shortest paths.
+//! Resolves the deficits that direct moves cannot, using shortest augmenting paths.
 //!
-//! The network has a vertex for each node, for each partition and for each zone of a partition. A
-//! path starts at a node that lacks a replica: it enters a partition there and pushes another node
-//! out, which enters another partition, and so on, until a hole is filled or a node with too many
-//! was pushed out. Entering costs 1 move, or 0 where the node held the partition before; pushing
-//! out gives a move back if the one pushed out had moved there.
+//! The network has a vertex for each node, each partition and each zone of a partition. A path
+//! starts at a node that lacks a replica. That node enters a partition and displaces another node,
+//! which enters another partition, and so on, until a hole is filled or an overloaded node is
+//! displaced. These endpoints are the sinks. Entering costs 1 move, or 0 if the node stored the
+//! partition before. Displacing a node that had moved into the partition refunds a move.
 //!
-//! A zone below its cap and its partition reach each other at no cost, so they are one vertex here,
-//! the *open* part of a row; a zone at its cap is a *part* of its own, which the open part reaches
-//! and which leads only to the nodes of that zone.
+//! A zone below its cap and its partition reach each other at no cost, so they are merged into one
+//! vertex, the *open* part of the row. A zone at its cap is a separate *part*, which is reachable
+//! from the open part and leads only to the nodes of that zone.
 //!
-//! Labels are distances to the nearest end, found backwards from all ends (Dijkstra by buckets,
-//! with labels corrected where a move is given back). Along arcs on which the labels fall by just
-//! the cost, depth-first search then finds many shortest paths at once, no two through one row: a
-//! blocking flow, as in Dinic's and the primal-dual algorithms (Ahuja, Magnanti, Orlin, *Network
-//! Flows*, ch. 9). No label is ever below 0, as no arc costs less than nothing before the first
-//! move and shortest paths only ever lengthen.
+//! Labels are distances to the nearest sink. They are computed backwards from all sinks with a
+//! bucket-based Dijkstra search, which corrects labels where a move is refunded. A depth-first
+//! search along arcs whose labels decrease by exactly the arc's cost then finds many row-disjoint
+//! shortest paths at once. This is a blocking flow, as in Dinic's algorithm and the primal-dual
+//! algorithm (Ahuja, Magnanti, Orlin, *Network Flows*, ch. 9). Labels are never negative, because
+//! no arc has a negative cost before the first move and shortest paths only get longer.
 
 use super::Plan;
 use crate::placement::table::EMPTY;
 use std::collections::BTreeMap;
 
-/// How far a vertex is from the nearest end: in moves, then in arcs. Counting arcs too keeps a path
-/// from wandering through rows at no cost that other paths could use.
+/// The distance from a vertex to the nearest sink, ordered by moves and then by arcs. Counting arcs
+/// keeps a path from crossing zero-cost rows that other paths could use.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct Far {
     moves: u32,
@@ -31,22 +31,23 @@ struct Far {
 
 impl Far {
     const END: Self = Self { moves: 0, arcs: 0 };
-    /// No end was found.
+    /// The distance of a vertex from which no sink has been reached.
     const NEVER: Self = Self { moves: u32::MAX, arcs: u32::MAX };
 
-    /// One arc farther from the end, by an arc of so many moves.
+    /// Returns the distance one arc farther from the sink, for an arc that costs `moves`.
     fn before(self, moves: u32) -> Self {
         Self { moves: self.moves + moves, arcs: self.arcs + 1 }
     }
 
-    /// One arc farther from the end, by an arc that gives a move back.
+    /// Returns the distance one arc farther from the sink, for an arc that refunds a move.
     fn before_back(self) -> Self {
-        debug_assert!(self.moves > 0, "no way to an end costs less than nothing");
+        debug_assert!(self.moves > 0, "a path to a sink must not have a negative cost");
         Self { moves: self.moves.saturating_sub(1), arcs: self.arcs + 1 }
     }
 }
 
-/// Makes moves until no node lacks a replica, or no path of at most `moves_max` moves is left.
+/// Applies augmenting paths until no node lacks a replica or no path of at most `moves_max` moves
+/// remains.
 pub(super) fn augment(plan: &mut Plan<'_>, moves_max: u32) {
     if !plan.lacking().any(|_| true) {
         return;
@@ -56,13 +57,13 @@ pub(super) fn augment(plan: &mut Plan<'_>, moves_max: u32) {
         if !network.block(&labels, moves) {
             let all = network.label(moves_max, true);
             let found = all.is_some_and(|(labels, moves)| network.block(&labels, moves));
-            assert!(found, "what has a label of a whole search has a path");
+            assert!(found, "an exhaustive labelling must yield an augmenting path");
         }
     }
     let left = network.plan.lacking().count();
     assert!(
         left == 0 || moves_max < u32::MAX,
-        "flow theory: any targets under the caps can be met"
+        "targets within the caps must always be feasible"
     );
 }
 
@@ -75,20 +76,22 @@ impl Plan<'_> {
 /// A vertex of the network.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Vertex {
-    /// A node, by slot.
+    /// A node, identified by its slot.
     Node(u32),
-    /// Part of a row: 0 is the open part, k the full zone whose first node is at place k - 1.
+    /// A part of a row. 0 is the open part, and k is the full zone whose first node is at position
+    /// k - 1.
     Part(u32, u8),
 }
 
-/// The residual graph. Its arcs are not stored: only, to find them, the partitions of each node.
+/// The residual graph. Arcs are not stored but derived from each node's partition lists.
 struct Network<'p, 'a> {
     plan: &'p mut Plan<'a>,
-    /// Partitions of each node that it held before the plan. May name some it no longer holds.
+    /// For each node, the partitions that it stored before the plan. May include some that it no
+    /// longer stores.
     kept: Vec<Vec<u32>>,
-    /// Partitions of each node that it gained. May name some it no longer holds.
+    /// For each node, the partitions that it gained. May include some that it no longer stores.
     gained: Vec<Vec<u32>>,
-    /// Partitions of each node that it lost. May name some it holds again.
+    /// For each node, the partitions that it lost. May include some that it stores again.
     lost: Vec<Vec<u32>>,
 }
 
@@ -114,7 +117,8 @@ impl<'p, 'a> Network<'p, 'a> {
         network
     }
 
-    /// Whether a slot that held a partition is of a member and holds it no longer.
+    /// Returns whether `slot`, which previously stored `partition`, is still a member but no longer
+    /// stores it.
     fn is_lost(&self, partition: usize, slot: usize) -> bool {
         slot < self.plan.members.len() && !self.plan.holds(partition, slot)
     }
@@ -125,12 +129,12 @@ impl<'p, 'a> Network<'p, 'a> {
         list[slot].push(partition as u32);
     }
 
-    /// Whether zone `zone` of a row is at its cap.
+    /// Returns whether `zone` is at its cap in the partition's row.
     fn full(&self, partition: usize, zone: usize) -> bool {
         self.plan.copies_in(partition, zone) >= self.plan.zones.cap
     }
 
-    /// The part of a row that nodes of `zone` enter and leave.
+    /// Returns the part of the row that nodes of `zone` enter and leave.
     fn part(&self, partition: usize, zone: usize) -> u8 {
         if !self.full(partition, zone) {
             return 0;
@@ -140,7 +144,7 @@ impl<'p, 'a> Network<'p, 'a> {
         1 + row.take_while(|&&slot| !of(slot)).count() as u8
     }
 
-    /// The zone of a full part.
+    /// Returns the zone of a full part.
     fn zone_of(&self, partition: usize, part: u8) -> usize {
         let first = self.plan.row(partition)[usize::from(part) - 1];
         self.plan.zones.of_node(usize::from(first))
@@ -154,11 +158,12 @@ impl<'p, 'a> Network<'p, 'a> {
         self.plan.load[slot] > self.plan.target[slot]
     }
 
-    /// Distances to the ends, and the moves from the nearest lacking node; none if they are above
-    /// `moves_max`.
+    /// Computes the distances to the sinks and the number of moves from the nearest underloaded
+    /// node. Returns `None` if that number exceeds `moves_max`.
     ///
-    /// Unless the search is `whole`, it stops looking at what is as far as that node but for moves
-    /// given back. In a rare case a label is then left that was derived from one lowered since.
+    /// Unless the search is `exhaustive`, vertices at that node's distance are expanded only along
+    /// arcs that refund a move. In rare cases, this leaves a label that was derived from one that
+    /// has since been lowered.
     fn label(&self, moves_max: u32, whole: bool) -> Option<(Labels, u32)> {
         let mut labels = Labels::new(self.plan);
         for partition in (0..self.plan.q).filter(|&partition| self.is_hole(partition)) {
@@ -171,8 +176,9 @@ impl<'p, 'a> Network<'p, 'a> {
         while let Some((far, vertex)) = labels.next()
             && far.moves <= moves_max.min(nearest)
         {
-            // Once a path is known, only others as short are of use, and mostly a move given back
-            // leads on to them. Paths of no move have none to give back: there all is looked at.
+            // Once a path is known, only equally short paths are useful, and those are mostly
+            // reached by refunding a move. Paths with no moves have nothing to refund, so they are
+            // searched fully.
             let last = far.moves == nearest && nearest > 0 && !whole;
             match vertex {
                 Vertex::Node(slot) => self.label_from_node(&mut labels, slot as usize, far, last),
@@ -184,7 +190,8 @@ impl<'p, 'a> Network<'p, 'a> {
         (nearest <= moves_max && nearest < u32::MAX).then_some((labels, nearest))
     }
 
-    /// What can push `slot` out is as near as it, or nearer by the move that this gives back.
+    /// Labels the parts that can displace `slot`. They have the same cost as `slot`, or one move
+    /// less if displacing it refunds a move.
     fn label_from_node(&self, labels: &mut Labels, slot: usize, far: Far, back_only: bool) {
         let zone = self.plan.zones.of_node(slot);
         let mut lower = |partitions: &[u32], label: fn(Far) -> Far| {
@@ -200,8 +207,8 @@ impl<'p, 'a> Network<'p, 'a> {
         }
     }
 
-    /// What can enter a part of a row is farther than it by one move, or as near if it held the
-    /// partition before; and the open part leads to the full ones.
+    /// Labels the vertices that lead to a part of a row. A node that enters it costs one more move,
+    /// unless it stored the partition before. The open part leads to the full parts at no cost.
     fn label_from_part(&self, labels: &mut Labels, partition: usize, part: u8, far: Far) {
         if part > 0 {
             labels.lower_part(partition, 0, far.before(0));
@@ -222,7 +229,7 @@ impl<'p, 'a> Network<'p, 'a> {
         }
     }
 
-    /// Moves along shortest paths, no two through one row, until no more are found. Whether any was.
+    /// Applies row-disjoint shortest paths until none remain. Returns whether any path was found.
     fn block(&mut self, labels: &Labels, moves: u32) -> bool {
         let mut walk = Walk::new(self.plan, labels);
         let sources: Vec<usize> = self.plan.lacking().collect();
@@ -237,8 +244,8 @@ impl<'p, 'a> Network<'p, 'a> {
         walk.found
     }
 
-    /// Each node on the path takes, in the partition between them, the place of the next node; the
-    /// last may take a hole.
+    /// Applies a path: each node replaces the next node in the partition between them. The last
+    /// node may fill a hole instead.
     fn apply(&mut self, path: &[Vertex]) {
         let (mut taker, mut at) = (None, 0);
         for &vertex in path {
@@ -255,8 +262,8 @@ impl<'p, 'a> Network<'p, 'a> {
         }
         if let Some(Vertex::Part(..)) = path.last() {
             let hole = self.plan.row(at).iter().position(|&slot| slot == EMPTY);
-            let hole = hole.expect("such a path ends at a hole");
-            self.place(at, hole, taker.expect("a path starts at a node"));
+            let hole = hole.expect("a path that ends in a row should end at a hole");
+            self.place(at, hole, taker.expect("a path should start at a node"));
         }
     }
 
@@ -270,31 +277,33 @@ impl<'p, 'a> Network<'p, 'a> {
     }
 }
 
-/// Distances to the nearest end. They are upper bounds until the search is over.
+/// The distance of each vertex to the nearest sink. Distances are upper bounds until the search
+/// ends.
 struct Labels {
     node: Vec<Far>,
-    /// By row and part, n + 1 to a row.
+    /// The labels of the parts, with n + 1 entries per row.
     part: Vec<Far>,
     width: usize,
-    /// What still leads on, by distance.
+    /// The vertices still to be expanded, by distance.
     buckets: BTreeMap<Far, Vec<Vertex>>,
-    /// Least label of a lacking node.
+    /// The smallest label of any underloaded node.
     nearest: Far,
     lacking: Vec<bool>,
-    /// Number of zones, and that of each slot.
+    /// The number of zones; `of_slot` gives the zone of each slot.
     zones: usize,
     of_slot: Vec<u16>,
-    /// By distance: what is left to label at that distance.
+    /// For each distance, the nodes that could still be lowered to it.
     farther: BTreeMap<Far, Farther>,
-    /// By distance, then by list: the open parts of that label, and the full ones of each zone.
+    /// For each distance, the parts with that label: one list of open parts, then one list of full
+    /// parts per zone.
     reached: BTreeMap<Far, Vec<Vec<(u32, u8)>>>,
 }
 
-/// The nodes whose labels are above a distance, by zone. Nearly all of a zone can enter nearly any
-/// row, so the first few rows label them all; what is left are the nodes those rows hold.
+/// The nodes whose labels exceed a given distance, by zone. Almost any node of a zone can enter
+/// almost any row, so the first few rows label all of them except the nodes already in those rows.
 struct Farther {
     by_zone: Vec<Vec<u32>>,
-    /// Zones that have any.
+    /// The zones that still have such nodes.
     zones: Vec<usize>,
 }
 
@@ -337,7 +346,7 @@ impl Labels {
         }
     }
 
-    /// The nearest vertex that was not looked at with its label of now.
+    /// Pops the nearest vertex that has not been expanded with its current label.
     fn next(&mut self) -> Option<(Far, Vertex)> {
         loop {
             let mut bucket = self.buckets.first_entry()?;
@@ -356,15 +365,15 @@ impl Labels {
         }
     }
 
-    /// Notes a part among those of its distance; `zone` is that of a full one.
+    /// Records a part in the list for its distance. `zone` is set if the part is a full zone.
     fn reach(&mut self, far: Far, partition: usize, part: u8, zone: Option<usize>) {
         let lists = self.reached.entry(far).or_default();
         lists.resize(self.zones + 1, Vec::new());
         lists[zone.map_or(0, |zone| zone + 1)].push((partition as u32, part));
     }
 
-    /// Lowers to `label` the nodes that fit a row, of the zones that may enter it; `only` is the
-    /// zone if it is but one.
+    /// Lowers to `label` every node that fits a row and belongs to a zone that may enter it. `only`
+    /// is set if just one zone may enter.
     fn enter(
         &mut self,
         label: Far,
@@ -394,7 +403,7 @@ impl Labels {
         self.farther.insert(label, farther);
     }
 
-    /// All nodes whose labels are above `label`.
+    /// Returns all nodes whose labels exceed `label`.
     fn farther(&self, label: Far) -> Farther {
         let mut by_zone = vec![Vec::new(); self.zones];
         for (slot, &zone) in self.of_slot.iter().enumerate() {
@@ -406,30 +415,31 @@ impl Labels {
     }
 }
 
-/// A depth-first search along labels. What was seen without a path onward is not looked at again.
+/// A depth-first search along the labels. A vertex that led to no path is not visited again.
 struct Walk<'l> {
     labels: &'l Labels,
     node_seen: Vec<bool>,
     part_seen: Vec<bool>,
-    /// Rows that a path went through: their labels hold no longer.
+    /// The rows that a path has used, whose labels are therefore no longer valid.
     row_used: Vec<bool>,
-    /// How far each list of [`Labels::reached`] was gone through: by its distance, the zone of the
-    /// nodes that went, and its number.
+    /// The scan position in each list of [`Labels::reached`], keyed by distance, the zone of the
+    /// scanning nodes, and list index.
     cursors: BTreeMap<(Far, usize, usize), Cursor>,
-    /// Whether there was any path.
+    /// Whether any path has been found.
     found: bool,
 }
 
-/// How far the nodes of one zone went through a list. What none of them can use any more is not
-/// looked at twice.
+/// The position that the nodes of one zone have reached in a list. Entries that none of them can
+/// use are not examined twice.
 #[derive(Default)]
 struct Cursor {
     next: usize,
-    /// Passed over because the node that came by held the partition; another may not.
+    /// Entries skipped because the scanning node already stored the partition. Another node may
+    /// still use them.
     passed: Vec<usize>,
 }
 
-/// A vertex on the way, and how far its arcs were looked at.
+/// A vertex on the search stack, and the position reached in its arcs.
 struct Frame {
     vertex: Vertex,
     step: u8,
@@ -454,7 +464,7 @@ impl<'l> Walk<'l> {
         }
     }
 
-    /// A shortest path from `slot`, through rows and vertices not seen yet.
+    /// Finds a shortest path from `slot` through unused rows and unvisited vertices.
     fn path(&mut self, network: &Network<'_, '_>, slot: usize) -> Option<Vec<Vertex>> {
         let mut way = vec![Frame::at(Vertex::Node(slot as u32))];
         if self.node_seen[slot] {
@@ -478,7 +488,7 @@ impl<'l> Walk<'l> {
         None
     }
 
-    /// Marks a vertex as seen. True if a path may end there.
+    /// Marks a vertex as visited and returns whether it is a sink.
     fn see(&mut self, network: &Network<'_, '_>, vertex: Vertex) -> bool {
         match vertex {
             Vertex::Node(slot) => {
@@ -493,7 +503,7 @@ impl<'l> Walk<'l> {
         }
     }
 
-    /// After a path: others may pass its nodes, but not its rows.
+    /// Marks a path as used. Later paths may pass through its nodes but not its rows.
     fn use_up(&mut self, path: &[Vertex]) {
         self.found = true;
         for &vertex in path {
@@ -504,7 +514,7 @@ impl<'l> Walk<'l> {
         }
     }
 
-    /// The next part of a row that a node enters on its way to the nearest end.
+    /// Returns the next part that a node can enter on a shortest path to a sink.
     fn entered(
         &mut self,
         network: &Network<'_, '_>,
@@ -537,7 +547,8 @@ impl<'l> Walk<'l> {
         None
     }
 
-    /// The next part of one list that a node fits; `tried` are those passed over before.
+    /// Returns the next part in one list that a node fits. `tried` counts the previously skipped
+    /// entries that this node has examined.
     fn listed(
         &mut self,
         network: &Network<'_, '_>,
@@ -569,13 +580,13 @@ impl<'l> Walk<'l> {
         found
     }
 
-    /// Whether a part of this label may still be gone through.
+    /// Returns whether a part has this label and is still unused and unvisited.
     fn open(&self, partition: usize, part: u8, label: Far) -> bool {
         let index = self.labels.index(partition, part);
         !self.row_used[partition] && !self.part_seen[index] && self.labels.part[index] == label
     }
 
-    /// The next vertex that is pushed out of a part, on the way to the nearest end.
+    /// Returns the next vertex that can be displaced from a part on a shortest path to a sink.
     fn pushed(
         &self,
         network: &Network<'_, '_>,

@@ -1,45 +1,46 @@
-//! Fair shares: what each node should hold, by weight, as far as zones are kept apart.
+//! Computes each node's fair share of the replicas, by weight and subject to the zone constraints.
 
 use crate::placement::member::Member;
 use std::cmp::{Ordering, Reverse};
 use std::collections::BTreeMap;
 
-/// A node's fair share: how many of the Q·N replicas it should hold, as the fraction `num/den`.
+/// A node's fair share of the Q·N replicas, as the fraction `num/den`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Share {
-    /// Numerator, above zero.
+    /// The numerator, which is positive.
     pub num: u64,
-    /// Denominator, above zero.
+    /// The denominator, which is positive.
     pub den: u64,
 }
 
 impl Share {
-    /// `load` over this share, in millionths: 1 000 000 is exactly fair.
+    /// Returns `load` divided by this share, in parts per million. 1,000,000 is exactly fair.
     pub fn load_ppm(self, load: u32) -> u64 {
         let ppm = 1_000_000 * u128::from(load) * u128::from(self.den) / u128::from(self.num);
         u64::try_from(ppm).unwrap_or(u64::MAX)
     }
 
-    /// This share over what a node of `weight` among `weights` in all would hold of `replicas` if
-    /// nothing but weight counted, in millionths.
+    /// Returns this share divided by the node's purely weight-based share, `weight`/`weights` of
+    /// `replicas`, in parts per million.
     pub(super) fn over_weight_ppm(self, weight: u32, weights: u64, replicas: u64) -> u64 {
         let held = 1_000_000 * u128::from(self.num) * u128::from(weights);
-        // At most 2^63 · 2^36 · 2^20 above, and in what it is divided by 2^36 · 2^20 · 2^23.
+        // No overflow: the numerator is at most 2^63 · 2^36 · 2^20, and the denominator at most
+        // 2^36 · 2^20 · 2^23.
         let due = u128::from(self.den) * u128::from(weight) * u128::from(replicas);
         u64::try_from(held / due).unwrap_or(u64::MAX)
     }
 
-    /// The whole replicas in this share.
+    /// Returns the share rounded down to whole replicas.
     pub(super) fn floor(self) -> u64 {
         self.num / self.den
     }
 
-    /// The fewest whole replicas that are no less than this share.
+    /// Returns the share rounded up to whole replicas.
     pub(super) fn ceil(self) -> u64 {
         self.num.div_ceil(self.den)
     }
 
-    /// Which of two nodes is relatively fuller: compares mine/self with theirs/other.
+    /// Compares the relative loads of two nodes: `mine`/`self` and `theirs`/`other`.
     pub(super) fn compare(self, mine: u64, other: Self, theirs: u64) -> Ordering {
         let left = u128::from(mine) * u128::from(self.den) * u128::from(other.num);
         let right = u128::from(theirs) * u128::from(other.den) * u128::from(self.num);
@@ -49,17 +50,17 @@ impl Share {
 
 /// The zones of a cluster, numbered in the order of their names.
 pub(super) struct Zones {
-    /// Zone of each slot.
+    /// The zone of each slot.
     pub(super) of_slot: Vec<u16>,
-    /// Nodes in each zone.
+    /// The number of nodes in each zone.
     pub(super) sizes: Vec<usize>,
-    /// Most copies of a partition in one zone.
+    /// The maximum number of replicas of one partition in one zone.
     pub(super) cap: usize,
 }
 
 impl Zones {
-    /// The zones of `members`, and the least cap at which a row of `n` copies touches `spread`
-    /// zones, or as many as there are.
+    /// Numbers the zones of `members` and computes the per-zone cap that makes a row of `n`
+    /// replicas span `spread` zones, or all zones if there are fewer.
     pub(super) fn of(members: &[Member], n: u8, spread: u8) -> Self {
         let mut numbers: BTreeMap<&str, u16> =
             members.iter().map(|member| (member.zone.as_str(), 0)).collect();
@@ -74,25 +75,27 @@ impl Zones {
         }
         let (n, spread) = (usize::from(n), usize::from(spread));
         let mut cap = n.div_ceil(n.min(spread).min(sizes.len()));
-        // A zone of one node cannot take two copies: the others then have to.
+        // Raise the cap if small zones cannot fill it, because the other zones must then store more
+        // replicas.
         while sizes.iter().map(|&size| size.min(cap)).sum::<usize>() < n {
             cap += 1;
         }
         Self { of_slot, sizes, cap }
     }
 
-    /// Zone of a slot.
+    /// Returns the zone of a slot.
     pub(super) fn of_node(&self, slot: usize) -> usize {
         usize::from(self.of_slot[slot])
     }
 
-    /// Most replicas zone `zone` can hold when the ring has `q` partitions.
+    /// Returns the maximum number of replicas that `zone` can store when the ring has `q`
+    /// partitions.
     pub(super) fn room(&self, zone: usize, q: usize) -> usize {
         self.cap.min(self.sizes[zone]) * q
     }
 }
 
-/// How high the water stands: a node's share is weight·num/den, at most Q.
+/// The level in the water-filling algorithm. A node's share is weight·num/den, capped at Q.
 #[derive(Clone, Copy)]
 struct Level {
     num: u128,
@@ -100,14 +103,15 @@ struct Level {
 }
 
 impl Level {
-    /// The level at which nodes of these weights hold `amount` together, each at most `q`.
+    /// Returns the level at which nodes with these weights store `amount` replicas in total, with
+    /// at most `q` each.
     fn pour(amount: usize, mut weights: Vec<u32>, q: usize) -> Self {
-        assert!(amount <= q * weights.len(), "no more is poured than the nodes can hold");
+        assert!(amount <= q * weights.len(), "the amount must not exceed the nodes' total capacity");
         weights.sort_unstable_by_key(|&weight| Reverse(weight));
         let (mut rest, q) = (amount as u128, q as u128);
         let mut open: u128 = weights.iter().map(|&weight| u128::from(weight)).sum();
         for weight in weights.into_iter().map(u128::from) {
-            // The heaviest fills up first; once it does not, none does.
+            // Heavier nodes reach the cap first, so stop at the first node that does not.
             if weight * rest < q * open {
                 break;
             }
@@ -115,21 +119,21 @@ impl Level {
             open -= weight;
         }
         if open == 0 {
-            return Self { num: q, den: 1 }; // All are full: at this level even weight 1 is.
+            return Self { num: q, den: 1 }; // All nodes are full. At this level, even a node of weight 1 is.
         }
         Self { num: rest, den: open }
     }
 
     fn share(self, weight: u32, q: usize) -> Share {
         let num = (u128::from(weight) * self.num).min(q as u128 * self.den);
-        let fits = |value: u128| u64::try_from(value).expect("weights are at most 10^6");
+        let fits = |value: u128| u64::try_from(value).expect("the share should fit in u64 because weights are at most 10^6");
         Share { num: fits(num), den: fits(self.den) }
     }
 }
 
-/// Pours Q·N over all nodes; zones that would overflow are closed at their cap and the rest is
-/// poured again over the others, until none overflows. Closing a zone only raises the level, so a
-/// zone once closed stays closed.
+/// Computes the shares by water-filling. Q·N replicas are distributed over all nodes. Zones that
+/// overflow are fixed at their capacity, and the rest is redistributed over the other zones until
+/// none overflows. Fixing a zone only raises the level, so a fixed zone stays fixed.
 pub(super) fn shares(zones: &Zones, members: &[Member], n: u8, bits: u32) -> Vec<Share> {
     let q = 1_usize << bits;
     let mut weights = vec![Vec::new(); zones.sizes.len()];
@@ -158,7 +162,8 @@ pub(super) fn shares(zones: &Zones, members: &[Member], n: u8, bits: u32) -> Vec
     slots.map(|(slot, member)| level_of(slot).share(member.weight, q)).collect()
 }
 
-/// Whether nodes of these weights would hold more than `room` together.
+/// Returns whether nodes with these weights would store more than `capacity` replicas in total at
+/// this level.
 fn overflows(level: Level, weights: &[u32], room: usize, q: usize) -> bool {
     let full = q as u128 * level.den;
     let held: u128 = weights.iter().map(|&w| (u128::from(w) * level.num).min(full)).sum();

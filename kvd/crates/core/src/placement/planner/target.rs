@@ -1,7 +1,7 @@
-//! Targets: whole numbers near the shares that add up to all replicas.
+//! Rounds the fair shares to integer targets that sum to the total number of replicas.
 //!
-//! A target t of a node of share s always keeps ⌊s⌋ - ⌊s⌋/100 <= t <= ⌈s⌉ + ⌊s⌋/100 (whole
-//! division). So t <= max(⌈s⌉, 1.025·s), and t >= 0.92·s from s = 12.5 on.
+//! The target t of a node with share s always satisfies ⌊s⌋ - ⌊s⌋/100 <= t <= ⌈s⌉ + ⌊s⌋/100, using
+//! integer division. It follows that t <= max(⌈s⌉, 1.025·s), and that t >= 0.92·s for s >= 12.5.
 
 use super::hashing::mix;
 use super::share::{Share, Zones};
@@ -9,28 +9,29 @@ use crate::id::Uid;
 use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
 
-/// Half the width of the band in which a node keeps what it has: its share divided by this. A
-/// hundredth keeps rounding from moving data when the shares hardly changed.
+/// The divisor of a node's share that gives the half-width of its tolerance band. A 1% band
+/// prevents rounding from moving data when the shares barely change.
 const BAND: u64 = 100;
 
-/// Most a node keeps of what it has, in millionths of its share.
+/// The highest load that a node keeps unchanged, in parts per million of its share.
 const KEPT_PPM_MAX: u64 = 1_025_000;
 
-/// What targets are made of; all slices are by slot, loads in replicas.
+/// The inputs for computing targets. Slices are indexed by slot, and loads are in replicas.
 pub(super) struct Facts<'a> {
     pub(super) uids: Vec<Uid>,
     pub(super) zones: &'a Zones,
     pub(super) fair: &'a [Share],
     pub(super) load: &'a [usize],
-    /// Partitions.
+    /// The number of partitions, Q.
     pub(super) q: usize,
-    /// Replicas in all, Q·N.
+    /// The total number of replicas, Q·N.
     pub(super) replicas: usize,
 }
 
-/// Whole targets that sum to Q·N under the caps. A node within its band keeps its load, one below
-/// aims at its share, one above at the band's end; what is then over or missing is taken from the
-/// relatively fullest and dealt to the relatively emptiest.
+/// Computes integer targets that sum to Q·N and respect the caps. A node within its band keeps its
+/// load, a node below it starts at its share, and a node above it starts at the band's upper end.
+/// Any excess is then taken from the most loaded nodes, and any shortfall is given to the least
+/// loaded, relative to their shares.
 pub(super) fn targets(facts: &Facts<'_>) -> Vec<usize> {
     let mut targets = Targets::aim(facts);
     for zone in 0..targets.in_zone.len() {
@@ -42,17 +43,18 @@ pub(super) fn targets(facts: &Facts<'_>) -> Vec<usize> {
     let sum: usize = targets.in_zone.iter().sum();
     targets.lower_fullest(sum.saturating_sub(facts.replicas), |_| true);
     targets.raise_emptiest(facts.replicas.saturating_sub(sum));
-    assert_eq!(targets.of.iter().sum::<usize>(), facts.replicas, "targets are all replicas");
+    assert_eq!(targets.of.iter().sum::<usize>(), facts.replicas, "the targets must sum to the total number of replicas");
     targets.of
 }
 
-/// Targets in the making.
+/// The targets while they are being adjusted.
 struct Targets<'a> {
     facts: &'a Facts<'a>,
-    /// Least and most a node may hold: its share rounded, and a little on either side.
+    /// The minimum and maximum load of each node: its rounded share, plus a small tolerance on each
+    /// side.
     bands: Vec<(usize, usize)>,
     of: Vec<usize>,
-    /// Sum of the targets of each zone.
+    /// The sum of the targets in each zone.
     in_zone: Vec<usize>,
 }
 
@@ -68,7 +70,7 @@ impl<'a> Targets<'a> {
         Self { facts, bands, of, in_zone }
     }
 
-    /// Takes `over` replicas from the targets of the nodes `among`.
+    /// Removes `over` replicas from the targets of the most loaded nodes that satisfy `among`.
     fn lower_fullest(&mut self, over: usize, among: impl Fn(usize) -> bool) {
         if over == 0 {
             return;
@@ -77,7 +79,7 @@ impl<'a> Targets<'a> {
         let slots = (0..self.of.len()).filter(|&slot| among(slot)).filter(able);
         let mut fullest: BinaryHeap<Fill> = slots.map(|slot| self.fill(slot, 0)).collect();
         for _ in 0..over {
-            let slot = fullest.pop().expect("the lower ends of the bands fit under every cap").slot;
+            let slot = fullest.pop().expect("the lower band limits should fit under every cap").slot;
             self.of[slot] -= 1;
             self.in_zone[self.facts.zones.of_node(slot)] -= 1;
             if self.of[slot] > self.bands[slot].0 {
@@ -86,7 +88,8 @@ impl<'a> Targets<'a> {
         }
     }
 
-    /// Adds `missing` replicas to the targets, zones at their cap left out.
+    /// Adds `missing` replicas to the targets of the least loaded nodes, skipping zones at their
+    /// cap.
     fn raise_emptiest(&mut self, missing: usize) {
         if missing == 0 {
             return;
@@ -97,9 +100,9 @@ impl<'a> Targets<'a> {
         for _ in 0..missing {
             let slot = loop {
                 let Reverse(fill) =
-                    emptiest.pop().expect("the upper ends of the bands hold every replica");
+                    emptiest.pop().expect("the upper band limits should accommodate every replica");
                 let zone = self.facts.zones.of_node(fill.slot);
-                // A full zone stays full here, so its nodes are not put back.
+                // A full zone stays full, so its nodes are not pushed back onto the heap.
                 if self.in_zone[zone] < self.facts.zones.room(zone, self.facts.q) {
                     self.in_zone[zone] += 1;
                     break fill.slot;
@@ -119,23 +122,23 @@ impl<'a> Targets<'a> {
     }
 }
 
-/// Least and most a node of this share may hold.
+/// Returns the minimum and maximum load for a node with this share.
 pub(super) fn band(share: Share, q: usize) -> (usize, usize) {
     let (floor, ceil) = (share.floor(), share.ceil());
     let slack = floor / BAND;
     ((floor - slack) as usize, ((ceil + slack) as usize).min(q))
 }
 
-/// Where a node's target starts.
+/// Returns a node's initial target, before the targets are adjusted to the total.
 fn aim(load: usize, fair: Share, (low, high): (usize, usize)) -> usize {
     let kept = load.min(high);
-    // To a node that should hold a few, even one more than its share is much.
+    // For a node with a small share, even one extra replica is a large relative excess.
     let much = fair.load_ppm(kept as u32) > KEPT_PPM_MAX;
     if kept < low || much { fair.floor() as usize } else { kept }
 }
 
-/// How full a node is, held/fair; ties by uid hash: by order of uids, the same nodes would win
-/// every tie.
+/// A node's load relative to its fair share. Ties are broken by a hash of the UID, because the same
+/// nodes would win every tie if UIDs were compared directly.
 pub(super) struct Fill {
     pub(super) held: u64,
     pub(super) fair: Share,

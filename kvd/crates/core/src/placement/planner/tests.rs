@@ -7,10 +7,10 @@ use crate::placement::layout::samples::members;
 use proptest::prelude::*;
 
 const BITS: u32 = 8;
-/// A spread over as many zones as there are.
+/// A spread that uses all available zones.
 const WIDE: u8 = 7;
 
-/// Most copies of one partition in one zone.
+/// Returns the maximum number of replicas of one partition in one zone.
 fn zone_cap(members: &[Member], n: u8, spread: u8) -> usize {
     Zones::of(members, n, spread).cap
 }
@@ -29,7 +29,8 @@ fn loads(table: &Table, members: usize) -> Vec<u32> {
     loads
 }
 
-/// Checks a table from outside and returns the worst load/share in millionths.
+/// Checks a table's constraints independently of the planner, and returns the highest ratio of load
+/// to share in parts per million.
 fn worst(table: &Table, members: &[Member], n: u8) -> u64 {
     let cap = zone_cap(members, n, WIDE);
     for partition in 0..table.partitions() {
@@ -52,9 +53,10 @@ fn moved(before: &Table, after: &Table) -> usize {
     rows.map(|p| after.row(p).iter().filter(|s| !before.row(p).contains(s)).count()).sum()
 }
 
-/// Checks that the table after a change is fair and that little more moved than had to.
+/// Asserts that the table is balanced after a change and that few replicas moved beyond the
+/// minimum.
 fn changes_little(from: &[Member], to: &[Member]) {
-    // Another zone cap breaks up rows that were well before.
+    // A different zone cap invalidates rows that were valid before.
     let few = from.len().min(to.len()) < 3;
     if few || zone_cap(from, 3, WIDE) != zone_cap(to, 3, WIDE) {
         return;
@@ -68,7 +70,7 @@ fn changes_little(from: &[Member], to: &[Member]) {
         must += fair.ceil().saturating_sub(u64::from(load)) as usize;
     }
     let moved = moved(&before, &after);
-    assert!(moved <= must + must / 2 + 16, "{moved} moved, {must} must");
+    assert!(moved <= must + must / 2 + 16, "{moved} replicas moved, but only {must} had to");
 }
 
 fn shares_of(weights: &[u32], zones: &[&str], n: u8) -> Vec<(u64, u64)> {
@@ -82,16 +84,17 @@ fn shares_of(weights: &[u32], zones: &[&str], n: u8) -> Vec<(u64, u64)> {
 
 #[test]
 fn shares_follow_weights_until_a_node_or_a_zone_is_full() {
-    // 768 over 4 nodes of one zone each: nobody is full.
+    // 768 replicas over 4 nodes in separate zones: no node reaches its cap.
     let zones = ["a", "b", "c", "d"];
     assert_eq!(shares_of(&[1, 1, 1, 1], &zones, 3), vec![(192, 192); 4]);
-    // The heavy one cannot hold a partition twice; the others share the remaining 512.
+    // The heavy node cannot store a partition twice, so the others share the remaining 512.
     let full = (256, 256);
     assert_eq!(shares_of(&[9, 1, 1, 1], &zones, 3), [full, (170, 171), (170, 171), (170, 171)]);
-    // Three zones for three copies: a zone holds 256, whatever its weight.
+    // With three zones and three replicas, each zone stores 256 regardless of its weight.
     let zones = ["a", "a", "b", "c"];
     assert_eq!(shares_of(&[3, 1, 1, 1], &zones, 3), [(192, 192), (64, 64), full, full]);
-    // Two zones for three copies: b holds two of them, though it has the weight for more.
+    // With two zones and three replicas, zone b stores only two of them although its weight would
+    // allow more.
     let zones = ["a", "b", "b", "b"];
     assert_eq!(shares_of(&[1, 1, 1, 1], &zones, 3), [full, (170, 171), (170, 171), (170, 171)]);
 }
@@ -124,7 +127,7 @@ fn copies_touch_as_many_zones_as_asked_for() {
     assert_eq!([1, 2, 3, 7].map(|spread| cap(5, 5, spread)), [5, 3, 2, 1]);
     let refused = plan(None, &members(&[1; 10], 5, 1), 3, BITS, 0).unwrap_err();
     assert_eq!((refused.clone(), refused.to_string()), {
-        (PlanError::NoSpread, "spread=0 would keep copies in no zone".into())
+        (PlanError::NoSpread, "invalid spread=0: replicas must span at least one zone".into())
     });
 }
 
@@ -132,8 +135,8 @@ fn copies_touch_as_many_zones_as_asked_for() {
 fn a_lone_node_of_a_third_zone_is_warned_of() {
     let mut cluster = members(&[1; 12], 2, 1);
     cluster[0].zone = "new".into();
-    // Two copies in a zone: all hold the same. One: the new node holds a copy of everything, 256
-    // where 64 are its share by weight.
+    // With a cap of two replicas per zone, all nodes store the same amount. With a cap of one, the
+    // new node stores all 256 partitions although its share by weight is 64.
     assert_eq!(fullest_ppm(&cluster, 3, BITS, 2).unwrap(), 1_000_000);
     assert_eq!(fullest_ppm(&cluster, 3, BITS, 3).unwrap(), 4_000_000);
 }
@@ -143,7 +146,7 @@ fn a_ring_is_cut_finer_as_the_cluster_grows() {
     let grown = |members| bits_wanted(members, 3, 8);
     assert_eq!([1, 12, 13, 24, 25, 48, 49].map(grown), [8, 8, 9, 9, 10, 10, 11]);
     assert_eq!([1_000, 10_000, 65_535].map(grown), [15, 18, 20]);
-    assert_eq!(bits_wanted(3, 3, 12), 12, "a ring is never cut coarser");
+    assert_eq!(bits_wanted(3, 3, 12), 12, "the partition count should never decrease");
     assert_eq!(bits_wanted(65_535, 1, 8), BITS_MAX);
     assert_eq!(bits_wanted(65_535, 1, 31), 31);
 }
@@ -154,7 +157,7 @@ fn a_hundred_nodes_are_fair() {
     for zones in [1, 3, 5, 100] {
         let cluster = members(&weights, zones, 11);
         let table = fresh(&cluster, 3);
-        // The lightest should hold 1.6 or so: a whole number is as near as it gets.
+        // The lightest node's share is about 1.6, so rounding dominates the imbalance.
         assert!(worst(&table, &cluster, 3) < 1_700_000);
         let fair = fair_shares(&cluster, 3, BITS, WIDE).unwrap();
         for (load, fair) in loads(&table, 100).into_iter().zip(fair) {
@@ -182,7 +185,7 @@ fn replicas_meet_many_others() {
 }
 
 prop_compose! {
-    /// 3 to 12 nodes of weight 1 to 8 in 1 to 5 zones.
+    /// Generates 3 to 12 nodes with weights from 1 to 8 in 1 to 5 zones.
     fn clusters()(
         weights in prop::collection::vec(1u32..=8, 3..=12),
         zones in 1usize..=5,
@@ -212,7 +215,8 @@ proptest! {
         zones in 1usize..=6,
     ) {
         let cluster = members(&weights, zones, 4);
-        // No common denominator: compared in millionths of a replica, rounded down.
+        // The shares have no common denominator, so compare them in millionths of a replica,
+        // rounded down.
         let shares = fair_shares(&cluster, 3, BITS, WIDE).unwrap();
         let micro = |s: Share| 1_000_000 * u128::from(s.num) / u128::from(s.den);
         let sum: u128 = shares.iter().map(|&share| micro(share)).sum();

@@ -1,5 +1,5 @@
-//! Histories of one key on three replicas that lose and delay messages. No version that a removed
-//! record covered may ever be live again, on any replica or in any hint.
+//! Simulates histories of one key on three replicas that lose and delay messages. No version that a
+//! removed record covered may ever be live again, on any replica or in any hint.
 
 use super::{Report, may_forget};
 use crate::id::{Incarnation, RequestId};
@@ -22,15 +22,15 @@ const SEEDS: u64 = 5_000;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[allow(clippy::enum_variant_names, reason = "each variant names the condition that is left out")]
 enum Flaw {
-    /// A replica decides by its own record.
+    /// A replica decides based only on its own record.
     NoMajorityOfReports,
-    /// A majority waits no longer than all replicas do.
+    /// A majority of reports allows removal as early as reports from all replicas do.
     NoLongerWait,
     /// A horizon omits the touches of replaced versions.
     NoTouchedUntil,
     /// A horizon ignores tombstones.
     NoTombstones,
-    /// A replica that lost data counts.
+    /// A replica that lost data counts toward the majority.
     NoVotes,
     /// A touch reads one replica.
     NoMajorityForTouch,
@@ -54,7 +54,7 @@ struct Cluster {
     hints: Vec<Object>,
     /// A touch that has read the replicas and is not applied yet, and its coordinator.
     pending_touch: Option<(usize, Intent)>,
-    /// Covers all removed records.
+    /// A clock that covers all removed records.
     removed: Clock,
 }
 
@@ -76,7 +76,7 @@ impl Cluster {
         }
     }
 
-    /// Returns whether a removed version came back.
+    /// Runs a random history and returns whether a removed version was resurrected.
     fn run(&mut self) -> bool {
         self.put_everywhere();
         self.write(0);
@@ -195,7 +195,7 @@ impl Cluster {
         self.copies = [(); REPLICAS].map(|()| self.copies[0].clone().with_mine(None));
     }
 
-    /// Deletes the visible values, and leaves the expired ones.
+    /// Deletes the visible values and leaves the expired ones.
     fn delete(&mut self, at: usize) {
         let context = Some(self.copies[at].context(Scope::VisibleAt(self.now_ms)));
         let intent = self.intent(Action::Write, 0, Object::default());
@@ -203,7 +203,8 @@ impl Cluster {
         self.coordinate(at, &Intent { context, record, ..intent });
     }
 
-    /// The replicas that respond to `at`. A slow coordinator may be missing from its own read.
+    /// Returns the replicas that respond to `at`. A slow coordinator may be missing from its own
+    /// read.
     fn responders(&mut self, at: usize) -> Vec<usize> {
         (0..REPLICAS).filter(|it| self.reaches(at, *it) && self.rng.random_bool(0.8)).collect()
     }
@@ -238,7 +239,8 @@ impl Cluster {
         }
     }
 
-    /// One replica at a time loses its data. It votes again once it has caught up with all others.
+    /// Wipes one replica at a time. It counts toward quorums again once it has caught up with all
+    /// others.
     fn wipe_or_recover(&mut self, at: usize) {
         if self.votes == [true; REPLICAS] {
             (self.copies[at], self.votes[at]) = (Object::default(), false);
@@ -291,8 +293,9 @@ fn no_version_outlives_a_removed_record_that_covered_it() {
     assert!(runs_with_removals > SEEDS / 2, "{runs_with_removals}");
 }
 
-/// The steps of a history that tries to exploit `flaw`, at one tick. All replicas start with a value that
-/// expires at tick 8. Replica 2 extends it, and replica 0 removes its record as early as it may.
+/// Performs one tick of a history that tries to exploit `flaw`. All replicas start with a value
+/// that expires at tick 8. Replica 2 extends it, and replica 0 removes its record as early as it
+/// may.
 fn exploit(flaw: Flaw, cluster: &mut Cluster, tick: u64) {
     use Flaw::*;
     let touch_reads: &[usize] = match (flaw, tick) {

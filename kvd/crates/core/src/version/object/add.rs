@@ -1,7 +1,7 @@
-//! Add: applies an increment at its coordinator, once per request.
+//! Applies an increment at its coordinator, once per request.
 //!
-//! Until the cluster uses object metadata, a counter is one numeric sibling per actor, and its value is
-//! their sum. The first add after that adopts those siblings into a typed counter.
+//! Until the cluster uses object metadata, a counter is one numeric sibling per actor, and its
+//! value is their sum. The first increment after that adopts those siblings into a typed counter.
 
 use super::counter::Window;
 use super::metadata::{NEVER, Touch};
@@ -14,32 +14,35 @@ use crate::version::vector::{Actor, Clock, Dot};
 use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
 
-/// The number of adds that a node remembers, across all keys. A retry of an older one may count twice.
+/// The number of increments that a node tracks for deduplication, across all keys. A retry of an
+/// older one may count twice.
 const REMEMBERED_MAX: usize = 65_536;
 
-/// The length of the longest 64-bit integer, with its sign.
+/// The length of the longest 64-bit integer in decimal, including its sign.
 const DIGITS_MAX: usize = 20;
 
-/// Where an add was recorded.
+/// The shard or sibling in which an increment was recorded.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Holder {
     Shard(Actor),
     Sibling(Actor),
 }
 
-/// The adds that a node has recently coordinated or received. A shard stores only its last request ID,
-/// which on a busy counter has been replaced by the time a client retries.
+/// The increments that a node has recently coordinated or received, used to deduplicate retries. A
+/// shard stores only its last request ID, which on a busy counter has been replaced by the time a
+/// client retries.
 #[derive(Default, Debug)]
 pub struct Additions {
-    /// The version that each add created. An actor belongs to one key.
+    /// The version that each increment created. The key is not needed, because an actor belongs to
+    /// one key.
     made: BTreeMap<(Holder, RequestId), Counter>,
-    /// The same adds, oldest first.
+    /// The keys of `versions`, oldest first.
     order: VecDeque<(Holder, RequestId)>,
 }
 
 impl Additions {
-    /// Applies an add at its coordinator, whose own copy is `local`, unless that copy includes it already.
-    /// `checksum` computes the checksum of a numeric sibling.
+    /// Applies an increment to the coordinator's copy, `local`, unless that copy already includes
+    /// it. `checksum` computes the checksum of a numeric sibling.
     pub fn coordinate(
         &mut self,
         local: Option<Object>,
@@ -48,7 +51,7 @@ impl Additions {
         minter: Minter<'_>,
     ) -> Result<Coordinated, WriteRefused> {
         let object = intent.base(local);
-        self.note(&object); // the node may have restarted since
+        self.note(&object); // the node may have restarted since the first attempt
         if let Some(dot) = self.earlier_attempt((intent.record.request, by), &object) {
             return Ok(Coordinated { object, dot, ceiling: None });
         }
@@ -62,7 +65,7 @@ impl Additions {
         Ok(done)
     }
 
-    /// Remembers the adds that a copy names.
+    /// Records the increments whose request IDs appear in a copy.
     pub fn note(&mut self, copy: &Object) {
         let siblings = copy.siblings().iter().filter(|(_, record)| {
             let is_short = record.value.as_ref().is_some_and(|it| it.length() <= DIGITS_MAX);
@@ -71,7 +74,7 @@ impl Additions {
         let siblings =
             siblings.map(|(dot, it)| ((Holder::Sibling(dot.actor), it.request), dot.counter));
         let shards = copy.metadata.counter().into_iter().flat_map(|counter| &counter.shards);
-        // A shard that was folded, or is known only from a reset, names no request.
+        // A shard that was folded, or is known only from a reset, has no request ID.
         let shards = shards.filter(|(_, shard)| shard.head.latest.version > FOLD_VERSION);
         let shards = shards.map(|(actor, shard)| {
             ((Holder::Shard(*actor), shard.head.request), shard.head.latest.version)
@@ -86,7 +89,7 @@ impl Additions {
         }
     }
 
-    /// The dot of this request, if `copy` includes it.
+    /// Returns the dot of this request, if `copy` already includes it.
     fn earlier_attempt(&self, (request, by): (RequestId, i64), copy: &Object) -> Option<Dot> {
         let made = |holder, request| self.made.get(&(holder, request)).copied();
         let mut shards = copy.metadata.counter().into_iter().flat_map(|counter| &counter.shards);
@@ -103,15 +106,17 @@ impl Additions {
     }
 }
 
-/// The ID that a shard stores for an add. A request that reuses an ID with another increment is a new one.
+/// Returns the ID that a shard stores for an increment. A request that reuses an ID with a
+/// different amount counts as a new request.
 fn with_amount(request: RequestId, by: i64) -> RequestId {
     // An odd multiplier spreads small increments over all bits, so they cannot cancel a sequence number.
     const SPREAD: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
     RequestId(request.0 ^ (by as u128).wrapping_mul(SPREAD))
 }
 
-/// The request ID of a sibling that sums several adds. Equal values of one request are shown as one, so if
-/// two replicas used the same ID, a retry that made their siblings equal would hide one of them.
+/// Returns the request ID for a sibling that sums several increments. Equal values with the same
+/// request ID are returned as one value. If two replicas used the same ID, a retry that made their
+/// siblings equal would therefore hide one of them.
 fn in_part_of(actor: Actor, request: RequestId) -> RequestId {
     RequestId(request.0 ^ (u128::from(actor.0) << 64))
 }
@@ -144,7 +149,8 @@ impl Object {
     fn adopt_siblings(&mut self, now_ms: u64) {
         let adopted = self.live(now_ms).into_iter().map(|(dot, it)| (dot, self.ends_ms(dot, it)));
         let adopted: BTreeMap<Dot, u64> = adopted.collect();
-        // Other attempts of the same put are not in `live`. They must not be counted, or shown beside the sum.
+        // Other attempts of the same put are not in `live`. They must be neither counted nor
+        // returned in addition to the sum.
         let live = self.live_siblings(now_ms).map(|(dot, _)| dot);
         let duplicates: Vec<Dot> = live.filter(|dot| !adopted.contains_key(dot)).collect();
         self.siblings.retain(|dot, _| !duplicates.contains(dot));
@@ -178,7 +184,7 @@ impl Object {
         Self::coordinate(Some(self), &Intent::new(Some(context), record), minter)
     }
 
-    /// The numeric sibling that this replica wrote last in this incarnation.
+    /// Returns the numeric sibling that this replica wrote last in this incarnation.
     fn own_sibling(&self, incarnation: Incarnation, now_ms: u64) -> Option<(Dot, i64)> {
         let Mine { actor, .. } = self.mine().filter(|mine| mine.incarnation == incarnation)?;
         let own = self.live_siblings(now_ms).filter(|(dot, _)| dot.actor == actor);
@@ -186,8 +192,8 @@ impl Object {
         Some((dot, number(record)?))
     }
 
-    /// The sum of the counter and all other values; 0 if the key has none. Fails if a value or the sum is
-    /// not a 64-bit integer.
+    /// Returns the sum of the counter and all other values, or 0 if the key has none. Fails if a
+    /// value or the sum is not a 64-bit integer.
     pub fn sum(&self, now_ms: u64) -> Result<i64, WriteRefused> {
         i64::try_from(self.wide_sum(now_ms)?).map_err(|_| WriteRefused::NoNumber)
     }
@@ -223,7 +229,7 @@ mod tests {
             }
         }
 
-        /// The sum as far as it knows.
+        /// Applies an increment and returns the sum on this replica.
         fn add(&mut self, by: i64, request: u128) -> Result<i64, WriteRefused> {
             let request = RequestId(request);
             let asked = Record { value: None, request, checksum: 0, rank: None, ends_ms: None };
@@ -249,7 +255,7 @@ mod tests {
         assert_eq!((one.add(100, 1), other.add(100, 2)), (Ok(100), Ok(100)));
         assert_eq!((one.add(1, 3), other.add(1, 3)), (Ok(101), Ok(101)));
         one.hear(&other.copy);
-        assert_eq!(one.copy.sum(1), Ok(202), "neither knew of the other try");
+        assert_eq!(one.copy.sum(1), Ok(202), "both attempts should count because neither replica saw the other");
     }
 
     #[test]
@@ -263,9 +269,9 @@ mod tests {
             assert_eq!((one.add(1, request), other.add(1, request)), (Ok(5), Ok(5)));
         }
         other.additions = Additions::default();
-        assert_eq!(other.add(1, 5), Ok(5), "the last one is known after a restart too");
+        assert_eq!(other.add(1, 5), Ok(5), "the last increment should be deduplicated after a restart");
         other.copy = Object::default();
-        assert_eq!(other.add(1, 5), Ok(1), "a copy that was lost has nothing of it");
+        assert_eq!(other.add(1, 5), Ok(1), "the increment should be applied again after the copy is lost");
     }
 
     #[test]
@@ -294,7 +300,7 @@ mod tests {
             let mut sum = 0;
             for (number, (at, from, by, what)) in steps.into_iter().enumerate() {
                 match what {
-                    // It was killed: from now on it has another name.
+                    // The node crashed, so it uses a new actor from now on.
                     0 => replicas[at].incarnation.0 += 3,
                     1..6 => {
                         let theirs = replicas[from].copy.clone();

@@ -33,9 +33,9 @@ pub(super) struct PnCounter {
 /// A point in one shard's history.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub struct Position {
-    /// The counter of the add's dot.
+    /// The counter in the increment's dot.
     pub version: Counter,
-    /// The sum of the shard's increments up to that add.
+    /// The shard's running total up to and including that increment.
     pub total: i128,
 }
 
@@ -54,7 +54,7 @@ pub(super) struct Span {
     pub(super) window: Window,
 }
 
-/// What a shard's owner wrote last.
+/// The latest state written by a shard's owner.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub(super) struct Head {
     pub(super) latest: Position,
@@ -62,13 +62,13 @@ pub(super) struct Head {
     pub(super) request: RequestId,
 }
 
-/// The last touch of a shard. It keeps its own span, because an owner that missed the touch starts a new
-/// one when it sees the old expiry pass.
+/// The last touch of a shard. It keeps its own span, because an owner that missed the touch starts
+/// a new span when the old expiry passes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct ShardTouch {
     pub(super) stamp: u64,
     pub(super) span: Span,
-    /// The shard's version at the time. A reset of that version cancels the span.
+    /// The shard's version at the time of the touch. A reset of that version cancels the span.
     pub(super) version: Counter,
 }
 
@@ -100,7 +100,7 @@ impl ShardPart {
 }
 
 impl Shard {
-    /// The newest version that the shard mentions.
+    /// Returns the newest version that the shard refers to.
     pub(super) fn version(&self) -> Counter {
         self.head.latest.version.max(self.reset.version)
     }
@@ -120,7 +120,7 @@ impl PnCounter {
         }
     }
 
-    /// The shards that count toward the current window, whether or not it has expired.
+    /// Returns the shards that count toward the current window, whether or not it has expired.
     pub(super) fn parts(&self) -> Vec<ShardPart> {
         let touches = self.touches_by_window();
         let part = |(&actor, shard): (&Actor, &Shard)| {
@@ -140,13 +140,13 @@ impl PnCounter {
         self.shards.iter().filter_map(part).collect()
     }
 
-    /// The shards that have increments that no reset covers, in any window.
+    /// Returns the shards that have increments not covered by a reset, in any window.
     pub(super) fn unreset_shards(&self) -> impl Iterator<Item = ShardPart> {
         let shards = self.shards.iter().filter(|(_, it)| it.head.latest.version > it.reset.version);
         shards.map(|(&actor, it)| ShardPart { actor, latest: it.head.latest, span: it.head.span })
     }
 
-    /// The last touch of each window, with its stamp.
+    /// Returns the last touch of each window, with its stamp.
     fn touches_by_window(&self) -> BTreeMap<u64, (u64, Window)> {
         let mut touches = BTreeMap::new();
         for ShardTouch { stamp, span, .. } in self.shards.values().filter_map(|shard| shard.touch) {
@@ -183,12 +183,12 @@ impl PnCounter {
         shard.reset = shard.reset.max(position);
     }
 
-    /// The highest stamp of any touch.
+    /// Returns the highest stamp of any touch.
     pub(super) fn last_stamp(&self) -> Option<u64> {
         self.shards.values().filter_map(|shard| Some(shard.touch?.stamp)).max()
     }
 
-    /// Gives these parts a new expiry.
+    /// Sets a new expiry time for these parts.
     pub(super) fn touch(&mut self, parts: &[ShardPart], stamp: u64, ends_ms: u64) {
         // The records overwritten below may be the only evidence that an earlier window was shortened.
         let earlier = self.touches_by_window();

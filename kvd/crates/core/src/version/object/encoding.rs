@@ -1,22 +1,26 @@
-//! The bytes of an object, as they are stored and sent. All integers are big-endian.
+//! The binary encoding of an object, used both on disk and between nodes. All integers are
+//! big-endian.
+//!
 //! ```text
 //! version u8 = 1 to 5
-//! n u32, then n × (actor u64, counter u64)     clock: seen up to, actors ascending
-//! n u32, then n × (actor u64, counter u64)     clock: single dots, ascending
+//! n u32, then n × (actor u64, counter u64)     clock: version vector, actors ascending
+//! n u32, then n × (actor u64, counter u64)     clock: individual dots, ascending
 //! n u32, then n × sibling, dots ascending:
 //!   actor u64, counter u64, request u128, checksum u32,
-//!   codec u8 (0 none, 1 lz4, 2 zstd)           not in version 1
-//!   terms u8 (2 it has a rank, 4 it ends), rank u64, ends u64 (Unix ms), each if so
-//!                                              from version 3
+//!   codec u8 (0 none, 1 lz4, 2 zstd)           since version 2
+//!   flags u8 (2: has a rank, 4: has an expiry), then rank u64 and expiry u64 (Unix ms) if present
+//!                                              since version 3
 //!   length u32 (u32::MAX: tombstone),
-//!   length of what the client sent u32         only with a codec
+//!   uncompressed length u32                    only with a codec
 //!   value
 //! length u32, request history                  only in version 4
 //! metadata                                     only in version 5; see `metadata/encoding.rs`
 //! ```
-//! An object is written in the lowest version that can represent it, so equal objects have equal bytes and
-//! older nodes can read whatever uses no newer feature. Version 2 adds compressed values, version 3 ranks
-//! and expiry times, version 4 the request history of a linearizable register, and version 5 metadata.
+//!
+//! An object is written in the lowest version that can represent it, so equal objects have equal
+//! bytes and older nodes can read any object that uses no newer feature. Version 2 adds compressed
+//! values, version 3 ranks and expiry times, version 4 the request history of a linearizable
+//! register, and version 5 metadata.
 
 use super::{Metadata, Object, Rank, Record};
 use crate::id::RequestId;
@@ -32,9 +36,9 @@ const VERSION: u8 = 5;
 const VERSION_HISTORY: u8 = 4;
 /// The version with ranks and expiry times.
 const VERSION_TERMS: u8 = 3;
-/// The one with compressed values.
+/// The version with compressed values.
 const VERSION_COMPRESSED: u8 = 2;
-/// The version without.
+/// The first version, without any optional fields.
 const VERSION_PLAIN: u8 = 1;
 pub(super) const DOT_BYTES: usize = 16;
 pub(super) const SIBLING_BYTES: usize = DOT_BYTES + 16 + 4 + 4;
@@ -42,19 +46,20 @@ const IS_RANKED: u8 = 2;
 const ENDS: u8 = 4;
 const TOMBSTONE: u32 = u32::MAX;
 
-/// Bytes that are not an object.
+/// The reason bytes cannot be decoded as an object.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// They end too early.
-    #[error("cut short")]
+    /// The encoding is truncated.
+    #[error("encoding is truncated")]
     Short,
-    /// A newer kvd wrote them, or nobody did.
-    #[error("version {0} is unknown, this kvd reads versions {VERSION_PLAIN} to {VERSION}")]
+    /// The version is unknown, because a newer release wrote the object or the bytes are corrupt.
+    #[error("unsupported encoding version {0}: this build supports versions {VERSION_PLAIN} to \
+         {VERSION}")]
     UnknownVersion(u8),
-    /// They go on after the end.
-    #[error("{0} bytes too many")]
+    /// Extra bytes follow the encoding.
+    #[error("unexpected {0} trailing bytes")]
     Trailing(usize),
-    /// They break a rule every object keeps.
+    /// The encoding violates an invariant of objects.
     #[error("{0}")]
     Malformed(&'static str),
 }
@@ -66,7 +71,7 @@ impl From<TryGetError> for DecodeError {
 }
 
 impl Object {
-    /// Length of [`Object::encode`], bytes.
+    /// Returns the length of [`Object::encode`], in bytes.
     pub fn encoded_len(&self) -> usize {
         let value = |value: &Value| match value {
             Value::Plain(bytes) => bytes.len(),
@@ -84,12 +89,13 @@ impl Object {
         self.bare_len() + terms + history + metadata + self.values().map(value).sum::<usize>()
     }
 
-    /// The same had no value been compressed: what it takes to show them, bytes.
+    /// Returns the approximate encoded length with all values uncompressed, which is the size
+    /// needed to return them to a client.
     pub fn shown_len(&self) -> usize {
         self.bare_len() + self.values().map(Value::length).sum::<usize>()
     }
 
-    /// The same without its values.
+    /// Returns the encoded length without the values and optional fields.
     fn bare_len(&self) -> usize {
         let dots = self.clock.upto().len() + self.clock.dots().len();
         1 + 3 * 4 + dots * DOT_BYTES + self.siblings.len() * SIBLING_BYTES
@@ -99,7 +105,7 @@ impl Object {
         self.siblings.values().filter_map(|record| record.value.as_ref())
     }
 
-    /// The oldest version that can say it.
+    /// Returns the oldest encoding version that can represent this object.
     fn version(&self) -> u8 {
         match () {
             () if !self.metadata.is_empty() => VERSION,
@@ -110,7 +116,8 @@ impl Object {
         }
     }
 
-    /// The bytes that are stored and sent. Canonical: equal objects, equal bytes. Without `mine`.
+    /// Encodes the object for storage or transfer. The encoding is canonical, so equal objects have
+    /// equal bytes. It does not include the local actor.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(self.encoded_len());
         self.encode_into(&mut out);
@@ -136,7 +143,7 @@ impl Object {
         out.put_slice(&self.metadata.encode());
     }
 
-    /// Reads what [`Object::encode`] wrote. Values share the memory of `bytes`.
+    /// Decodes the output of [`Object::encode`]. The values share the memory of `bytes`.
     pub fn decode(mut bytes: Bytes) -> Result<Self, DecodeError> {
         let version = match bytes.try_get_u8().map_err(|_| DecodeError::Short)? {
             version @ VERSION_PLAIN..=VERSION => version,
@@ -148,21 +155,21 @@ impl Object {
         for _ in 0..count {
             let (dot, record) = get_sibling(&mut bytes, version)?;
             if siblings.last_key_value().is_some_and(|(last, _)| dot <= *last) {
-                return Err(DecodeError::Malformed("siblings out of order"));
+                return Err(DecodeError::Malformed("siblings are out of order"));
             }
             if !clock.covers(dot) {
-                return Err(DecodeError::Malformed("a sibling its own clock has not seen"));
+                return Err(DecodeError::Malformed("a sibling is not covered by the object's clock"));
             }
             siblings.insert(dot, record);
         }
         let is_ranked = siblings.values().any(|record: &Record| record.rank.is_some());
         if is_ranked && siblings.len() != 1 {
-            return Err(DecodeError::Malformed("more than the newest write"));
+            return Err(DecodeError::Malformed("a ranked object has more than one sibling"));
         }
         let mut history = Bytes::new();
         if version == VERSION_HISTORY {
             if !is_ranked {
-                return Err(DecodeError::Malformed("a request history outside a register"));
+                return Err(DecodeError::Malformed("an object that is not a register has a request history"));
             }
             let length = get_count(&mut bytes, 1)?;
             history = bytes.split_to(length);
@@ -174,7 +181,7 @@ impl Object {
         let object = Self { clock, siblings, history, metadata, mine: None, is_partial: false };
         match bytes.len() {
             0 if object.version() != version => {
-                Err(DecodeError::Malformed("a version newer than it needs"))
+                Err(DecodeError::Malformed("the encoding version is newer than the object requires"))
             }
             0 => Ok(object),
             more => Err(DecodeError::Trailing(more)),
@@ -187,7 +194,7 @@ pub(super) fn put_dot(out: &mut Vec<u8>, dot: Dot) {
     out.put_u64(dot.counter.0);
 }
 
-/// Appends a clock: also the body of a client's context.
+/// Appends an encoded clock. Causal contexts use the same encoding.
 pub(crate) fn put_clock(out: &mut Vec<u8>, clock: &Clock) {
     out.put_u32(clock.upto().len() as u32);
     for (&actor, &counter) in clock.upto() {
@@ -197,13 +204,13 @@ pub(crate) fn put_clock(out: &mut Vec<u8>, clock: &Clock) {
     clock.dots().iter().for_each(|dot| put_dot(out, *dot));
 }
 
-/// Takes what [`put_clock`] wrote.
+/// Reads a clock written by [`put_clock`].
 pub(crate) fn get_clock(bytes: &mut Bytes) -> Result<Clock, DecodeError> {
     let mut upto = SmallMap::new();
     for _ in 0..get_count(bytes, DOT_BYTES)? {
         let Dot { actor, counter } = get_dot(bytes)?;
         if upto.last_key_value().is_some_and(|(last, _)| actor <= *last) {
-            return Err(DecodeError::Malformed("actors out of order"));
+            return Err(DecodeError::Malformed("clock actors are out of order"));
         }
         upto.insert(actor, counter);
     }
@@ -211,14 +218,14 @@ pub(crate) fn get_clock(bytes: &mut Bytes) -> Result<Clock, DecodeError> {
     for _ in 0..get_count(bytes, DOT_BYTES)? {
         let dot = get_dot(bytes)?;
         if dots.last().is_some_and(|last| dot <= *last) {
-            return Err(DecodeError::Malformed("dots out of order"));
+            return Err(DecodeError::Malformed("clock dots are out of order"));
         }
         dots.insert(dot);
     }
     let known = dots.len();
     let clock = Clock::from_parts(upto, dots);
     if clock.dots().len() != known {
-        return Err(DecodeError::Malformed("a dot that is covered already"));
+        return Err(DecodeError::Malformed("a clock dot is already covered by the version vector"));
     }
     Ok(clock)
 }
@@ -239,7 +246,7 @@ fn get_sibling(bytes: &mut Bytes, version: u8) -> Result<(Dot, Record), DecodeEr
         _ => (None, None, false),
     };
     if is_more {
-        return Err(DecodeError::Malformed("terms that mean nothing"));
+        return Err(DecodeError::Malformed("a sibling has unknown flags"));
     }
     let value = get_value(bytes, codec)?;
     Ok((dot, Record { value, request, checksum, rank, ends_ms }))
@@ -251,7 +258,8 @@ impl Record {
     }
 }
 
-/// Appends a byte that says which terms there are, with `flag` as its lowest bit, and the terms.
+/// Appends a flags byte, followed by the rank and expiry time if present. `flag` is stored in the
+/// lowest bit of the flags.
 pub(super) fn put_terms(out: &mut Vec<u8>, terms: (Option<Rank>, Option<u64>), flag: bool) {
     let (rank, ends_ms) = terms;
     let is_ranked = if rank.is_some() { IS_RANKED } else { 0 };
@@ -261,13 +269,13 @@ pub(super) fn put_terms(out: &mut Vec<u8>, terms: (Option<Rank>, Option<u64>), f
     ends_ms.into_iter().for_each(|ends_ms| out.put_u64(ends_ms));
 }
 
-/// Takes what [`put_terms`] wrote.
+/// Reads the fields written by [`put_rank_and_expiry`].
 pub(super) fn get_terms(
     bytes: &mut Bytes,
 ) -> Result<(Option<Rank>, Option<u64>, bool), DecodeError> {
     let flags = bytes.try_get_u8().map_err(|_| DecodeError::Short)?;
     if flags > IS_RANKED | ENDS | 1 {
-        return Err(DecodeError::Malformed("terms that mean nothing"));
+        return Err(DecodeError::Malformed("a sibling has unknown flags"));
     }
     let mut term = |flag| match flags & flag {
         0 => Ok(None),
@@ -297,25 +305,25 @@ fn get_codec(bytes: &mut Bytes, version: u8) -> Result<Option<Codec>, DecodeErro
         return Ok(None);
     }
     let byte = bytes.try_get_u8().map_err(|_| DecodeError::Short)?;
-    Codec::from_byte(byte).map_err(|_| DecodeError::Malformed("an unknown codec"))
+    Codec::from_byte(byte).map_err(|_| DecodeError::Malformed("a value has an unknown codec"))
 }
 
 fn get_value(bytes: &mut Bytes, codec: Option<Codec>) -> Result<Option<Value>, DecodeError> {
     let stored = bytes.try_get_u32().map_err(|_| DecodeError::Short)?;
     if stored == TOMBSTONE {
-        let rule = DecodeError::Malformed("a compressed tombstone");
+        let rule = DecodeError::Malformed("a tombstone is marked as compressed");
         return if codec.is_none() { Ok(None) } else { Err(rule) };
     }
     let length = match codec {
         None => stored,
         Some(_) => bytes.try_get_u32().map_err(|_| DecodeError::Short)?,
     };
-    // As much memory is reserved when the value is restored.
+    // Check the length, because decompression allocates this much memory.
     if codec.is_some() && length > proto_base::VALUE_BYTES_MAX {
-        return Err(DecodeError::Malformed("a compressed value longer than any may be"));
+        return Err(DecodeError::Malformed("a compressed value exceeds the maximum uncompressed length"));
     }
     if codec.is_some() && stored >= length {
-        return Err(DecodeError::Malformed("a compressed value that is no shorter"));
+        return Err(DecodeError::Malformed("a compressed value is not shorter than its original"));
     }
     if bytes.len() < stored as usize {
         return Err(DecodeError::Short);
@@ -327,8 +335,8 @@ fn get_value(bytes: &mut Bytes, codec: Option<Codec>) -> Result<Option<Value>, D
     }))
 }
 
-/// A count of items of at least `item` bytes each; refused early if they cannot all be there, so
-/// that a damaged count reserves nothing.
+/// Reads a count of items that take at least `item` bytes each. Fails if the remaining input is too
+/// short, so that a corrupt count cannot cause a large allocation.
 pub(super) fn get_count(bytes: &mut Bytes, item: usize) -> Result<usize, DecodeError> {
     let count = bytes.try_get_u32().map_err(|_| DecodeError::Short)? as usize;
     match count.checked_mul(item) {
@@ -343,7 +351,8 @@ mod tests {
     use crate::version::object::tests::{Replica, related_objects};
     use proptest::prelude::*;
 
-    /// One compressed sibling, and where its codec, stored length and length are in its encoding.
+    /// Returns the encoding of an object with one compressed sibling, and the offset of its codec
+    /// byte. The stored and uncompressed lengths follow that byte.
     fn compressed() -> (Vec<u8>, usize) {
         let mut n1 = Replica::default();
         n1.put(None, "value", 1);
@@ -363,15 +372,15 @@ mod tests {
                 other => panic!("{other:?}"),
             }
         };
-        assert_eq!(refused(&|value| value[0] = 3), "an unknown codec");
-        assert_eq!(refused(&|value| value[1..5].fill(0xff)), "a compressed tombstone");
-        assert_eq!(refused(&|value| value[8] = 5), "a compressed value that is no shorter");
+        assert_eq!(refused(&|value| value[0] = 3), "a value has an unknown codec");
+        assert_eq!(refused(&|value| value[1..5].fill(0xff)), "a tombstone is marked as compressed");
+        assert_eq!(refused(&|value| value[8] = 5), "a compressed value is not shorter than its original");
         let bomb = refused(&|value| value[5..9].fill(0xff));
-        assert_eq!(bomb, "a compressed value longer than any may be");
+        assert_eq!(bomb, "a compressed value exceeds the maximum uncompressed length");
         let (mut bytes, codec) = compressed();
         bytes[codec] = 0;
         bytes.drain(codec + 5..codec + 9);
-        let needless = DecodeError::Malformed("a version newer than it needs");
+        let needless = DecodeError::Malformed("the encoding version is newer than the object requires");
         assert_eq!(Object::decode(bytes.into()), Err(needless));
     }
 
@@ -387,7 +396,7 @@ mod tests {
         fn random_bytes_are_an_error_and_never_a_panic(
             version in VERSION_PLAIN..=VERSION, noise in prop::collection::vec(any::<u8>(), 0..200)
         ) {
-            // With a version that is known it is the rest that is refused.
+            // Use a valid version, so that the rest of the input is what gets rejected.
             let versioned = [&[version][..], &noise].concat();
             prop_assert!(Object::decode(versioned.into()).is_err());
             prop_assert!(Object::decode(noise.into()).is_err());
@@ -402,7 +411,7 @@ mod tests {
             bytes[at] ^= 1 << bit;
             if let Ok(object) = Object::decode(bytes.clone().into()) {
                 prop_assert_ne!(&object, &a);
-                prop_assert_eq!(object.encode(), bytes, "a second form of one object");
+                prop_assert_eq!(object.encode(), bytes, "an object should have only one encoding");
             }
         }
     }

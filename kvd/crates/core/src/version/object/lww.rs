@@ -1,20 +1,22 @@
-//! Objects of keyspaces in which the newest write wins: one write each, the one of the highest rank.
+//! Objects in last-write-wins keyspaces. Each holds only the write with the highest rank.
 //!
-//! Every write has a rank, and of two the greater stays, whoever hears of them in whatever order. So
-//! that an acknowledged write is outranked by none that was acknowledged before it began, however wrong
-//! clocks are, its rank is the time where it was asked for, and once more above whatever W replicas turn
-//! out to hold. Once is enough: any write that had W acknowledgements before is on one of those.
+//! Every write has a rank, and a merge keeps the greater one, regardless of the order in which
+//! writes arrive. An acknowledged write must not lose to one that was acknowledged before it began,
+//! however wrong the clocks are. Its rank therefore starts as the time on the node that received
+//! the request. If any of the W acknowledging replicas holds a higher rank, the write is repeated
+//! once with a rank above that. One repetition is enough, because any write that W replicas
+//! acknowledged earlier is on one of those replicas.
 
 use super::{Coordinated, Object, Record};
 use crate::version::hlc::Counter;
 use crate::version::vector::{Clock, Dot};
 
-/// How new a write is.
+/// The timestamp that orders writes in a last-write-wins keyspace.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Rank(pub u64);
 
 impl Rank {
-    /// Of a write that is asked for now, and has to be newer than one of this rank.
+    /// Returns the rank for a write at `now_ms` that must be greater than `above`.
     pub fn now(now_ms: u64, above: Option<Self>) -> Self {
         let next = above.map_or(0, |above| above.0.saturating_add(1));
         Self(Counter::at_ms(now_ms).0.max(next))
@@ -22,13 +24,14 @@ impl Rank {
 }
 
 impl Object {
-    /// The one write it holds, if the newest wins here.
+    /// Returns the rank and dot of the object's only write, or `None` if the object is not ranked.
     pub fn newest(&self) -> Option<(Rank, Dot)> {
         let (dot, record) = self.siblings.first_key_value()?;
         Some((record.rank?, *dot))
     }
 
-    /// Takes in the newer of two; says whether that is the other. `None`: neither is of such a keyspace.
+    /// Keeps the higher-ranked of the two objects and returns whether that is `other`. Returns
+    /// `None` if neither is ranked.
     pub(super) fn take_newer(&mut self, other: &Self) -> Option<bool> {
         let (ours, theirs) = (self.newest(), other.newest());
         ours.or(theirs)?;
@@ -40,7 +43,7 @@ impl Object {
         Some(is_news)
     }
 
-    /// Applies a write of this rank to this copy, unless that holds a newer one. `dot` is its name.
+    /// Applies a write with this rank and dot, unless this copy holds a newer one.
     pub(super) fn outrank(mut self, record: &Record, rank: Rank, dot: Dot) -> Self {
         if self.newest() < Some((rank, dot)) {
             self.clock = Clock::of_dots([dot]);
@@ -51,7 +54,7 @@ impl Object {
 }
 
 impl Coordinated {
-    /// The rank of a newer write that the coordinator holds.
+    /// Returns the rank of the coordinator's stored write if it is newer than this write.
     pub fn outranked_by(&self) -> Option<Rank> {
         self.object.newest().filter(|(_, dot)| *dot != self.dot).map(|(rank, _)| rank)
     }
@@ -68,7 +71,8 @@ mod tests {
     use proptest::prelude::*;
     use std::collections::BTreeSet;
 
-    /// How far each node's clock is ahead, milliseconds: so little that they read the same at times, or much.
+    /// Each node's clock offset, in milliseconds. The first set is small enough for clocks to
+    /// collide, and the second is large.
     const AHEAD_MS: [[u64; 3]; 2] = [[0, 1, 2], [0, 30, 1_000_000]];
     const W: usize = 2;
 
@@ -77,7 +81,7 @@ mod tests {
         Record { value, request: RequestId(request), checksum: 0, rank, ends_ms: None }
     }
 
-    /// A put, which began and was answered at these steps.
+    /// A put, with the steps at which it started and was acknowledged.
     struct Put {
         coordinator: usize,
         rank: Rank,
@@ -88,7 +92,7 @@ mod tests {
         answered: Option<usize>,
     }
 
-    /// On its way to a replica.
+    /// A write in flight to a replica.
     struct Message {
         object: Object,
         to: usize,
@@ -172,7 +176,7 @@ mod tests {
             }
         }
 
-        /// What any two replicas show has no answered put after it.
+        /// Asserts that the merge of any two replicas is at least as new as every acknowledged put.
         fn check(&self) {
             for (a, b) in [(0, 1), (0, 2), (1, 2)] {
                 let mut shown = self.copies[a].clone();
@@ -185,17 +189,17 @@ mod tests {
                         Some(ended) => ended.is_some_and(|ended| ended < put.began),
                     };
                     let is_answered = put.answered.is_some();
-                    assert!(!(is_answered && is_missed), "put {number} is behind {shown:?}");
+                    assert!(!(is_answered && is_missed), "acknowledged put {number} is hidden by older put {shown:?}");
                 }
             }
         }
     }
 
-    /// As they are in a keyspace where the newest wins, and some that are not.
+    /// Generates last-write-wins objects, and some without a rank.
     fn any_object() -> impl Strategy<Value = Object> {
         (0..4_u64, 0..3_u64).prop_map(|(actor, counter)| {
             let dot = Dot { actor: Actor(actor), counter: Counter(counter) };
-            // A dot names one write, which has one rank.
+            // A dot identifies one write, which has one rank.
             let rank = Some(Rank(actor / 2 + counter)).filter(|_| actor > 0);
             let record = Record { rank, ..record(actor.into(), 0) };
             Object::from_parts(Clock::of_dots([dot]), [(dot, record)])

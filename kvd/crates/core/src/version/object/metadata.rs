@@ -1,5 +1,5 @@
-//! The mutable, mergeable state of an object. Siblings are immutable; whatever changes without creating
-//! a version is kept here.
+//! The mutable, mergeable state of an object. Siblings are immutable, so any state that changes
+//! without creating a version is stored here.
 
 mod encoding;
 
@@ -27,7 +27,8 @@ pub(super) struct Fields {
     pub(super) retirement: Retirement,
 }
 
-/// An expiry that overrides the one a sibling was written with. The highest stamp wins.
+/// An expiry time that overrides the one a sibling was written with. The touch with the highest
+/// stamp wins.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct Touch {
     pub(super) stamp: u64,
@@ -46,12 +47,12 @@ pub(super) struct Retirement {
 }
 
 impl Retirement {
-    /// Increases with each mark and each completion.
+    /// Returns a stage number that increases with each mark and each completion.
     pub(super) fn stage(&self) -> u32 {
         self.generation.saturating_mul(2).saturating_add(u32::from(!self.marked.is_empty()))
     }
 
-    /// Identifies the current mark.
+    /// Returns the ID of the current mark, or `None` if no retirement is in progress.
     pub(super) fn mark_id(&self) -> Option<u64> {
         if self.marked.is_empty() {
             return None;
@@ -69,23 +70,25 @@ impl Retirement {
 }
 
 impl Metadata {
-    /// Whether the object can be stored in an encoding without metadata.
+    /// Returns whether the metadata is empty, in which case the object can use an encoding without
+    /// metadata.
     pub fn is_empty(&self) -> bool {
         self.0.is_none()
     }
 
-    /// The highest expiry that a touch has given to any version of the key, in Unix milliseconds; 0 if the
-    /// key was never touched. It outlives the version, because a stale replica may still hold that.
+    /// Returns the latest expiry time that a touch has set on any version of the key, in Unix
+    /// milliseconds, or 0 if the key was never touched. It is kept after the version is replaced,
+    /// because a stale replica may still hold that version.
     pub fn touched_until_ms(&self) -> u64 {
         self.fields().map_or(0, |fields| fields.touched_until_ms)
     }
 
-    /// Whether the key has a counter, which may have been deleted or have expired.
+    /// Returns whether the key has a counter, even one that was deleted or has expired.
     pub fn has_counter(&self) -> bool {
         self.counter().is_some()
     }
 
-    /// The number of counter shards that are stored.
+    /// Returns the number of stored counter shards.
     pub fn shard_count(&self) -> usize {
         self.counter().map_or(0, |counter| counter.shards.len())
     }
@@ -94,7 +97,8 @@ impl Metadata {
         self.0.as_deref()
     }
 
-    /// The caller must leave at least one field set, so that equal metadata has one representation.
+    /// Returns the fields for modification, creating them if necessary. The caller must leave at
+    /// least one field set, so that equal metadata has one representation.
     pub(super) fn fields_mut(&mut self) -> &mut Fields {
         self.0.get_or_insert_default()
     }
@@ -115,18 +119,19 @@ impl Metadata {
         self.counter().is_some_and(|counter| counter.adopted.contains(&dot))
     }
 
-    /// When a sibling expires, given the expiry that it was written with.
+    /// Returns a sibling's effective expiry time, given the expiry time that it was written with.
     pub(super) fn ends_ms(&self, dot: Dot, written: Option<u64>) -> u64 {
         let touch = self.fields().and_then(|fields| fields.touches.get(&dot));
         touch.map_or(written.unwrap_or(NEVER), |touch| touch.ends_ms)
     }
 
-    /// When the last shard of the current window expires.
+    /// Returns the time at which the last shard of the current window expires.
     pub(super) fn shards_end_ms(&self) -> Option<u64> {
         self.counter()?.parts().iter().map(|part| part.span.window.ends_ms).max()
     }
 
-    /// The lattice join. The caller must [prune](Self::prune) the result.
+    /// Merges `other` into this metadata as a lattice join. The caller must [prune](Self::prune)
+    /// the result.
     pub(super) fn merge(&mut self, other: &Self) {
         let Some(theirs) = other.fields() else { return };
         let ours = self.fields_mut();

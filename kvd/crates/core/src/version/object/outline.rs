@@ -1,5 +1,6 @@
-//! An object without its values. They lie elsewhere, and most writes need none of them: what supersedes
-//! them all needs only to know which there are.
+//! Outlines: objects without their values. Values are stored separately, and most writes do not
+//! need to load them, because a write that supersedes all values only needs to know which ones
+//! exist.
 
 use super::encoding::{self, DecodeError};
 use super::metadata::NEVER;
@@ -35,7 +36,7 @@ impl Sibling {
         Self { request, checksum, has_value: record.value.is_some(), rank, ends_ms }
     }
 
-    /// Without its value, if it had one.
+    /// Converts the sibling into a record without a value.
     fn emptied(self) -> Record {
         let Self { request, checksum, rank, ends_ms, .. } = self;
         Record { value: None, request, checksum, rank, ends_ms }
@@ -43,52 +44,53 @@ impl Sibling {
 }
 
 impl Outline {
-    /// That of an object.
+    /// Returns the outline of an object.
     pub fn of(object: &Object) -> Self {
         let siblings = object.siblings.iter().map(|(dot, record)| (*dot, Sibling::of(record)));
         let metadata = object.metadata.clone();
         Self { clock: object.clock.clone(), siblings: siblings.collect(), metadata }
     }
 
-    /// Which writes the object sums up.
+    /// Returns the clock of the writes that the object reflects.
     pub fn clock(&self) -> &Clock {
         &self.clock
     }
 
-    /// The siblings' dots, ascending.
+    /// Returns the siblings' dots in ascending order.
     pub fn dots(&self) -> impl ExactSizeIterator<Item = &Dot> {
         self.siblings.keys()
     }
 
-    /// The object's metadata.
+    /// Returns the object's metadata.
     pub fn metadata(&self) -> &Metadata {
         &self.metadata
     }
 
-    /// Whether it holds a value or a counter, which may have expired.
+    /// Returns whether the object holds a value or a counter, even an expired one.
     pub fn has_value(&self) -> bool {
         self.siblings.values().any(|sibling| sibling.has_value)
             || self.metadata.shards_end_ms().is_some()
     }
 
-    /// Whether any sibling is a tombstone.
+    /// Returns whether any sibling is a tombstone.
     pub fn has_tombstone(&self) -> bool {
         self.siblings.values().any(|sibling| !sibling.has_value)
     }
 
-    /// When its last value ends, if each has an end; `None` too without any value.
+    /// Returns the time at which the last value expires. Returns `None` if any value never expires
+    /// or there are no values.
     pub fn ends_ms(&self) -> Option<u64> {
         let values = self.siblings.iter().filter(|(_, sibling)| sibling.has_value);
         let ends = values.map(|(dot, sibling)| self.metadata.ends_ms(*dot, sibling.ends_ms));
         ends.chain(self.metadata.shards_end_ms()).max().filter(|ends_ms| *ends_ms != NEVER)
     }
 
-    /// An upper bound on the time of every write that the object reflects, and on every expiry that a touch
-    /// gave to the key. `u64::MAX` if there is none: a tombstone or a counter reset has no expiry, and may be
-    /// much newer than the values beside it.
+    /// Returns an upper bound on the time of every write that the object reflects, and on every
+    /// expiry that a touch set on the key. Returns `u64::MAX` if there is no bound: a tombstone or
+    /// a counter reset has no expiry and may be much newer than the other siblings.
     pub fn horizon_ms(&self) -> u64 {
         let shards = self.metadata.counter().into_iter().flat_map(|it| it.shards.values());
-        // A concurrent touch may have shortened the window to before the shard's last add.
+        // A concurrent touch may have shortened the window to before the shard's last increment.
         let shards = shards.map(|shard| match shard.reset == Position::default() {
             true => shard.head.span.window.ends_ms,
             false => NEVER,
@@ -97,14 +99,15 @@ impl Outline {
         shards.fold(ends_ms.max(self.metadata.touched_until_ms()), u64::max)
     }
 
-    /// The one write in it, if the newest wins.
+    /// Returns the rank and dot of the object's only write, or `None` if the object is not ranked.
     pub fn newest(&self) -> Option<(Rank, Dot)> {
         let (dot, sibling) = self.siblings.first_key_value()?;
         Some((sibling.rank?, *dot))
     }
 
-    /// What [`Object::coordinate`] may be given in the object's place, to the same end. `None`: a value
-    /// stays, as all do after an earlier try of the same write.
+    /// Returns an object without values that gives the same result as the full object when passed
+    /// to [`Object::coordinate`]. Returns `None` if the full object is needed, for example because
+    /// a value survives the write. All values survive a retry of a write that was already applied.
     pub fn before_write(&self, intent: &Intent) -> Option<Object> {
         if intent.action != Action::Write || intent.read.is_some() || self.metadata.has_counter() {
             return None;
@@ -124,7 +127,9 @@ impl Outline {
         Some(self.object(tombstones))
     }
 
-    /// What `other` may be merged into in the object's place, to the same end. `None`: a value stays.
+    /// Returns an object without values that gives the same result as the full object when `other`
+    /// is merged into it. Returns `None` if the full object is needed, for example because a value
+    /// survives the merge.
     pub fn before_merge(&self, other: &Object) -> Option<Object> {
         if self.metadata.has_counter() {
             return None;
@@ -137,12 +142,13 @@ impl Outline {
         if self.siblings.iter().any(|(dot, it)| it.has_value && !goes(dot)) {
             return None;
         }
-        // The merge takes them away, and has to find them for that.
+        // Keep the siblings as placeholders, so that the merge can find and remove them.
         let siblings = self.siblings.iter().map(|(dot, it)| (*dot, it.emptied()));
         Some(self.object(siblings))
     }
 
-    /// What a write of this rank takes the place of, or leaves as it is: whatever is older goes.
+    /// Returns an object without values as the base for a write of this rank. Returns `None` if the
+    /// stored value may survive, because it is not older or belongs to the same request.
     fn before_newer(&self, rank: Option<Rank>, request: RequestId) -> Option<Object> {
         let stays = |it: &Sibling| it.has_value && (it.rank >= rank || it.request == request);
         if self.siblings.values().any(stays) {
@@ -152,7 +158,8 @@ impl Outline {
         Some(self.object(siblings))
     }
 
-    /// The object, if `other` has each of its values.
+    /// Rebuilds the full object with the values in `other`. Returns `None` if `other` lacks any of
+    /// them.
     pub fn with_values_of(&self, other: &Object) -> Option<Object> {
         let siblings = self.siblings.iter().map(|(dot, it)| {
             let there = || other.siblings.get(dot).filter(|there| Sibling::of(there) == *it);
@@ -162,20 +169,22 @@ impl Outline {
         Some(self.object(siblings))
     }
 
-    /// Whether both have the same siblings, so that they can differ only in clock and metadata.
+    /// Returns whether both outlines have the same siblings, so that they can differ only in clock
+    /// and metadata.
     pub fn has_siblings_of(&self, other: &Self) -> bool {
         self.siblings == other.siblings
     }
 
-    /// The result of [`Object::merge`] for a copy with this outline and the actor `mine`. `None` if the merge
-    /// adds or removes a sibling.
+    /// Returns the result of [`Object::merge`] for a copy with this outline and `local_actor`.
+    /// Returns `None` if the merge adds or removes a sibling.
     pub fn merge(&self, mine: Option<Mine>, other: &Self) -> Option<(Self, Option<Mine>)> {
         let mut merged = self.with_empty_values().with_mine(mine);
         merged.merge(&other.with_empty_values());
         Some((Self::of(&merged), merged.mine)).filter(|(merged, _)| merged.has_siblings_of(self))
     }
 
-    /// Suitable only for a merge, which never looks at the bytes of a value.
+    /// Returns an object with empty placeholder values. It is suitable only for a merge, which
+    /// never reads the bytes of a value.
     fn with_empty_values(&self) -> Object {
         self.object(self.siblings.iter().map(|(dot, it)| {
             let value = it.has_value.then(|| Value::Plain(Bytes::new()));
@@ -187,8 +196,9 @@ impl Outline {
         Object::from_parts(self.clock.clone(), siblings).with_metadata(self.metadata.clone())
     }
 
-    /// Appends its bytes: clock as in an object · n u32 · n × (dot, request u128, checksum u32, terms as in an
-    /// object, with 1 in their flags if there is a value) · the metadata, if there is any.
+    /// Appends the encoded outline: clock as in an object · n u32 · n × (dot, request u128,
+    /// checksum u32, flags, rank and expiry as in an object, with flag 1 set if there is a value) ·
+    /// the metadata, if any.
     pub fn encode_into(&self, out: &mut Vec<u8>) {
         encoding::put_clock(out, &self.clock);
         out.put_u32(self.siblings.len() as u32);
@@ -201,7 +211,7 @@ impl Outline {
         out.put_slice(&self.metadata.encode());
     }
 
-    /// Reads what [`Outline::encode_into`] wrote.
+    /// Decodes the output of [`Outline::encode_into`].
     pub fn decode(mut bytes: Bytes) -> Result<Self, DecodeError> {
         let clock = encoding::get_clock(&mut bytes)?;
         let count = encoding::get_count(&mut bytes, SIBLING_BYTES)?;
@@ -212,10 +222,10 @@ impl Outline {
             let checksum = bytes.try_get_u32().map_err(|_| DecodeError::Short)?;
             let (rank, ends_ms, has_value) = encoding::get_terms(&mut bytes)?;
             if siblings.last_key_value().is_some_and(|(last, _)| dot <= *last) {
-                return Err(DecodeError::Malformed("siblings out of order"));
+                return Err(DecodeError::Malformed("siblings are out of order"));
             }
             if !clock.covers(dot) {
-                return Err(DecodeError::Malformed("a sibling its own clock has not seen"));
+                return Err(DecodeError::Malformed("a sibling is not covered by the object's clock"));
             }
             siblings.insert(dot, Sibling { request, checksum, has_value, rank, ends_ms });
         }
@@ -259,7 +269,7 @@ mod tests {
         let ranked = Object::from_parts(clock.clone(), [(dot, record(Some(Rank(5))))]);
         let later = Record { request: RequestId(2), ..record(None) };
         let intent = Intent::new(Some(clock.clone()), later);
-        assert_eq!(Outline::of(&ranked).before_write(&intent), None, "its value is looked at");
+        assert_eq!(Outline::of(&ranked).before_write(&intent), None, "the write should need the stored value");
         assert_eq!(Outline::of(&ranked).before_merge(&Object::from_parts(clock, [])), None);
         let (done, dot) = coordinated(ranked, &intent).unwrap();
         assert!(done.newest().is_some_and(|(rank, of)| rank > Rank(5) && of == dot));

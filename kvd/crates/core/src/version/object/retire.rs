@@ -1,20 +1,22 @@
-//! Actor retirement: removes old entries from a key's clock and folds old shards of its counter into one.
+//! Actor retirement: removes old entries from a key's clock and folds old shards of its counter
+//! into one.
 //!
-//! An entry may be removed only when no copy that it protects against can arrive any more. That takes
-//! two steps, both made by one replica and spread by ordinary merges:
+//! An entry may be removed only when no copy that it protects against can still arrive. Retirement
+//! takes two steps, both performed by one replica and spread by ordinary merges:
 //!
-//! 1. **Mark.** The replica lists the entries to remove. Nothing is removed yet. A copy that has the
-//!    mark has merged the marking copy, so it no longer holds any value that those entries supersede.
-//! 2. **Complete.** All members confirm twice, as for a tombstone, that every replica has the mark and
-//!    the same marked counter parts, and that no hint remains. The replica then removes the entries and
-//!    writes the sum of the marked parts to a new shard.
+//! 1. **Mark.** The replica lists the entries to remove, but removes nothing yet. A copy that has
+//!    the mark has merged the marking copy, so it no longer holds any value that those entries
+//!    supersede.
+//! 2. **Complete.** All members confirm twice, as for a tombstone, that every replica has the mark
+//!    and the same marked counter parts, and that no hint remains. The replica then removes the
+//!    entries and writes the sum of the marked parts to a new shard.
 //!
-//! A marked copy that meets a completed one removes the entries on its own list before merging, so they
-//! do not come back and the key stays writable throughout.
+//! When a marked copy is merged with a completed one, it first removes the entries on its own list.
+//! The entries therefore do not reappear, and the key stays writable throughout.
 //!
-//! The marked parts must not change between the confirmation and the fold. An owner that sees its actor
-//! marked therefore takes a new one, and a marked copy resets either all of the parts, including the
-//! future shard, or none of them.
+//! The marked parts must not change between the confirmation and the fold. An owner whose actor is
+//! marked therefore switches to a new actor, and a marked copy resets either all of the parts,
+//! including the future shard, or none of them.
 
 use super::counter::{Head, Position, ShardPart, Span};
 use super::metadata::Retirement;
@@ -30,14 +32,14 @@ use std::hash::Hasher;
 /// Retirement starts when a clock or a counter has more entries than this.
 pub const RETIRE_ABOVE: usize = 12;
 
-/// The newest entries are kept, because their actors are probably still in use.
+/// The number of newest entries that are kept, because their actors are probably still in use.
 const ENTRIES_KEPT: usize = 4;
 
 /// The only version of a shard that results from a fold.
 pub(super) const FOLD_VERSION: Counter = Counter(1);
 
 impl Object {
-    /// Whether the key is large enough for a retirement, or one is in progress.
+    /// Returns whether the key has enough entries to start a retirement, or one is in progress.
     pub fn needs_retirement(&self) -> bool {
         let parts = self.metadata.counter().map_or(0, |it| it.shards.len() + it.adopted.len());
         let is_large = self.clock.len().max(parts) > RETIRE_ABOVE;
@@ -58,7 +60,8 @@ impl Object {
         true
     }
 
-    /// What all replicas must agree on before the retirement in progress is completed.
+    /// Returns the digest that all replicas must agree on before the retirement in progress is
+    /// completed.
     pub fn retirement_digest(&self) -> Option<u128> {
         let id = self.metadata.retirement()?.mark_id().filter(|_| !self.is_partial)?;
         let mut hasher = SipHasher13::new();
@@ -91,8 +94,9 @@ impl Object {
         true
     }
 
-    /// The clock entries and counter parts to mark. An entry that covers an ordinary sibling stays: the
-    /// sibling may be superseded on one replica and still live on another when the retirement completes.
+    /// Returns the clock entries and counter parts to mark. An entry that covers an ordinary
+    /// sibling is kept, because the sibling may be superseded on one replica and still live on
+    /// another when the retirement completes.
     fn retirable(&self) -> Clock {
         let ordinary = self.siblings.keys().filter(|dot| !self.metadata.is_adopted(**dot));
         let pinned: BTreeSet<Actor> = ordinary.map(|dot| dot.actor).collect();
@@ -128,7 +132,7 @@ impl Object {
         self.metadata.retirement().map_or(0, Retirement::stage)
     }
 
-    /// The parts of the current window that the retirement in progress will fold.
+    /// Returns the parts of the current window that the retirement in progress will fold.
     pub(super) fn marked_parts(&self) -> Parts {
         let Some(marked) = self.marked() else { return Parts::default() };
         let mut parts = self.parts();
@@ -137,7 +141,7 @@ impl Object {
         parts
     }
 
-    /// The shard that the marked parts will become.
+    /// Returns the shard that the marked parts will become.
     pub(super) fn pending_fold(&self) -> Option<ShardPart> {
         let actor = Actor(self.metadata.retirement()?.mark_id()?);
         let parts = self.marked_parts();
@@ -149,8 +153,8 @@ impl Object {
         })
     }
 
-    /// Extends a reset of the marked parts to the shard that they will become. `before` is what they were
-    /// before the reset.
+    /// Extends a reset of the marked parts to the shard that they will become. `before` holds the
+    /// marked parts from before the reset.
     pub(super) fn reset_fold(&mut self, before: &Parts) -> Result<(), WriteRefused> {
         let after = self.marked_parts();
         match self.metadata.retirement().and_then(Retirement::mark_id) {
@@ -164,7 +168,7 @@ impl Object {
         }
     }
 
-    /// Whether `other` shows that this copy's retirement was completed.
+    /// Returns whether `other` shows that this copy's retirement was completed.
     pub(super) fn is_retired_by(&self, other: &Self) -> bool {
         let theirs = other.metadata.retirement().map(|retirement| retirement.completed);
         theirs.is_some() && theirs == self.metadata.retirement().and_then(Retirement::mark_id)
@@ -194,7 +198,7 @@ impl Object {
         self.clock = Clock::from_parts(upto, dots.copied().collect());
     }
 
-    /// Gives up this replica's actor if it is marked.
+    /// Discards this replica's local actor if it is marked for retirement.
     pub(super) fn release_marked_actor(&mut self) {
         let (Some(marked), Some(mine)) = (self.marked(), self.mine) else { return };
         let has_dot = marked.dots().iter().any(|dot| dot.actor == mine.actor);

@@ -1,9 +1,9 @@
-//! What a client has seen of a key: the content of a context, and how a write applies it to a counter.
+//! The contents of a causal context, and how a write applies it to an object and its counter.
 //!
-//! A context may always cover less than its holder saw, because the worst result is an extra sibling. It
-//! must never cover a live value that its holder did not see. Contexts stay small by using that freedom:
-//! they omit old entries that cover only superseded writes, and the coordinator of the next write
-//! recovers those from the replicas.
+//! A context may always cover less than its holder saw, because the worst result is an extra
+//! sibling. It must never cover a live value that its holder did not see. Contexts use this freedom
+//! to stay small: they omit old entries that cover only superseded writes, and the coordinator of
+//! the next write recovers those from the replicas.
 
 use super::counter::{Position, Window};
 use super::view::{Parts, SiblingPart};
@@ -16,13 +16,13 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::hash::Hasher;
 
-/// The number of clock entries in a context, unless its values need more.
+/// The maximum number of clock entries in a context, unless more are needed to cover its values.
 pub const CONTEXT_ENTRIES_MAX: usize = 16;
 
-/// The number of parts of a counter that a context lists individually.
+/// The maximum number of counter parts that a context lists individually.
 pub const CONTEXT_PARTS_MAX: usize = 10;
 
-/// The content of a context.
+/// The decoded contents of a causal context: the writes that a client has seen.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Seen {
     /// The writes that were seen.
@@ -41,26 +41,26 @@ pub struct SeenCounter {
     pub sum: u64,
     /// The positions of the most recently updated shards.
     pub positions: Vec<(Actor, Position)>,
-    /// Stands for all older parts, if there are too many to list.
+    /// A fingerprint of all older parts, if there are too many to list.
     pub older: Option<OlderParts>,
 }
 
 /// A fingerprint of all parts of a counter up to a version.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct OlderParts {
-    /// The newest version among them.
+    /// The newest version among the older parts.
     pub through: Counter,
-    /// A hash of their dots.
+    /// A hash of the older parts' dots.
     pub hash: u64,
 }
 
-/// Which values the context of a read covers.
+/// Selects which values the context of a read covers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Scope {
-    /// The values that were visible at this time. A value that has expired in this copy may have been
-    /// extended in another, so it is not covered.
+    /// Covers the values that are visible at this time. A value that has expired in this copy is
+    /// not covered, because a touch may have extended it in another.
     VisibleAt(u64),
-    /// Expired values too, for a write that replaces whatever the key holds.
+    /// Covers expired values too, for a write that replaces whatever the key holds.
     Everything,
 }
 
@@ -71,20 +71,20 @@ impl From<Clock> for Seen {
 }
 
 impl Seen {
-    /// Whether nothing was seen.
+    /// Returns whether the context covers nothing.
     pub fn is_empty(&self) -> bool {
         self.clock.is_empty() && self.counter.is_none()
     }
 
-    /// Whether the context may omit superseded writes. The coordinator then reads the replicas first, so
-    /// that its write also supersedes those on a stale replica.
+    /// Returns whether the context may omit superseded writes. The coordinator then reads the
+    /// replicas first, so that its write also supersedes those writes on a stale replica.
     pub fn is_abridged(&self) -> bool {
         self.counter.is_some() || self.clock.len() >= CONTEXT_ENTRIES_MAX
     }
 }
 
 impl Object {
-    /// The context of a read.
+    /// Returns the causal context for a read.
     pub fn context(&self, scope: Scope) -> Seen {
         let (hidden, parts) = match scope {
             Scope::VisibleAt(now_ms) => {
@@ -104,8 +104,9 @@ impl Object {
         seen
     }
 
-    /// The context in the reply to the put or delete `dot`, whose own context was `before`. It covers that
-    /// write and everything that is already superseded, but no concurrent value.
+    /// Returns the context for the response to the put or delete `dot`, whose own context was
+    /// `before`. It covers that write and everything that is already superseded, but no concurrent
+    /// value.
     pub fn context_after(&self, dot: Dot, before: &Clock) -> Seen {
         if self.newest().is_some() {
             return Clock::of_dots([dot]).into();
@@ -117,8 +118,8 @@ impl Object {
         self.clock_without(&concurrent, Some(dot), before).into()
     }
 
-    /// A clock that covers every value except `hidden`, the write `own`, and as many superseded writes as
-    /// fit. `earlier` is a clock that covers none of `hidden`.
+    /// Returns a clock that covers every value except `hidden`, the write `own`, and as many
+    /// superseded writes as fit. `earlier` is a clock that covers none of `hidden`.
     fn clock_without(&self, hidden: &BTreeSet<Dot>, own: Option<Dot>, earlier: &Clock) -> Clock {
         if hidden.is_empty() && self.clock.len() <= CONTEXT_ENTRIES_MAX {
             return self.clock.clone();
@@ -136,7 +137,7 @@ impl Object {
         abridge(Clock::from_parts(upto.collect(), dots.collect()), &needed)
     }
 
-    /// The context that covers these parts of the counter and nothing else.
+    /// Returns a context that covers these parts of the counter and nothing else.
     pub(super) fn counter_context(&self, parts: &Parts) -> Seen {
         let mut dots: Vec<Dot> = parts.dots().collect();
         dots.sort_by_key(|dot| Reverse(dot.counter));
@@ -157,7 +158,8 @@ impl Object {
         Seen { clock, counter: Some(counter) }
     }
 
-    /// The parts of all windows, including those that ended before the current one was opened.
+    /// Returns the parts of all windows, including those that ended before the current one was
+    /// opened.
     fn all_parts(&self) -> Parts {
         let Some(counter) = self.metadata.counter() else { return Parts::default() };
         let siblings = counter.adopted.iter().map(|&dot| SiblingPart {
@@ -182,7 +184,8 @@ impl Object {
         OlderParts { through, hash: hasher.finish() }
     }
 
-    /// Removes everything that a put or delete has seen. `None` stands for all that this copy holds.
+    /// Removes everything that the context of a put or delete covers. `None` covers everything in
+    /// this copy.
     pub(super) fn supersede(
         &mut self,
         seen: Option<&Seen>,

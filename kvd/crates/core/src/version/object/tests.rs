@@ -1,4 +1,5 @@
-//! Objects: by example, and random histories against explicit sets of dots.
+//! Example-based tests for objects, and random histories checked against a model with explicit sets
+//! of dots.
 
 use super::*;
 use crate::value::Codec;
@@ -7,7 +8,8 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Of every three values one is as it was sent, one by each codec; some expire.
+/// Builds a write. Depending on the request ID, the value is uncompressed or uses one of the two
+/// codecs, and some values expire.
 fn intent(context: Option<Clock>, value: Option<&str>, request: u128) -> Intent {
     let value = value.map(|v| {
         let bytes = Bytes::copy_from_slice(v.as_bytes());
@@ -17,13 +19,13 @@ fn intent(context: Option<Clock>, value: Option<&str>, request: u128) -> Intent 
             _ => Value::Compressed { codec: Codec::Zstd, bytes, length: 200 },
         }
     });
-    // Some have expired a moment after the tests here write.
+    // Some values expire shortly after the time at which these tests write.
     let ends_ms = [None, None, Some(1), Some(10), None][(request % 5) as usize];
     let (request, rank) = (RequestId(request), None);
     Intent::new(context, Record { value, request, checksum: 7, rank, ends_ms })
 }
 
-/// A replica on its own: copy, incarnation and counters.
+/// A standalone replica with its copy, incarnation and clock.
 #[derive(Default)]
 pub(super) struct Replica {
     copy: Option<Object>,
@@ -89,7 +91,7 @@ fn a_delete_with_the_context_of_one_sibling_leaves_the_other() {
     let only_a = n1.copy().context_of(a);
     n1.copy = Some(n1.write(&intent(Some(only_a), None, 3)).object);
     assert_eq!(values(n1.copy()), [b"b"]);
-    assert_eq!(n1.copy().siblings().len(), 2, "the tombstone stays");
+    assert_eq!(n1.copy().siblings().len(), 2, "the tombstone should remain");
 }
 
 #[test]
@@ -145,8 +147,8 @@ fn deletes_without_looking_leave_one_tombstone() {
 
 #[test]
 fn a_lost_copy_gets_a_new_actor_so_a_blind_put_destroys_nothing() {
-    // basho/riak_kv#679: the coordinator loses its copy, and its next put must not claim to
-    // have seen what its lost copy held.
+    // basho/riak_kv#679: after the coordinator loses its copy, its next put must not claim to have
+    // seen the writes in that copy.
     let mut n1 = Replica::default();
     n1.put(None, "first", 1);
     let kept_elsewhere = n1.copy().clone();
@@ -192,7 +194,7 @@ fn an_object_is_held_to_what_showing_it_takes() {
         Ok(copy.as_ref().map(Object::encoded_len))
     };
     for request in 0..3 {
-        assert!(put(request).unwrap() < Some(1000), "stored it is small");
+        assert!(put(request).unwrap() < Some(1000), "the stored size should be small");
     }
     let refused = put(3).unwrap_err();
     assert!(matches!(refused, WriteRefused::TooLarge(bytes) if bytes > OBJECT_BYTES_MAX));
@@ -224,9 +226,9 @@ fn a_client_may_not_pile_up_siblings_but_may_still_resolve_and_delete() {
     assert_eq!(deleted.object.live(0).len(), 0);
 }
 
-// === random histories against the oracle ===
+// === Random histories checked against a model ===
 
-/// What the compact clock stands for, written out: a replica as explicit sets of dots.
+/// A model replica that stores explicit sets of dots instead of a compact clock.
 #[derive(Clone, Default, Debug)]
 struct Model {
     present: BTreeSet<Dot>,
@@ -253,17 +255,17 @@ impl Model {
 
 #[derive(Clone, Debug)]
 enum Op {
-    /// A get from the replicas in the mask; its context goes into a client's hand.
+    /// A get from the replicas in the mask. The client keeps the resulting context.
     Get { client: usize, mask: u8 },
-    /// A put (or delete) through a replica, with the client's context or without.
+    /// A put or delete through a replica, with or without the client's context.
     Put { client: usize, at: usize, blind: bool, delete: bool },
-    /// As Put, but the coordinator is killed after it sent and before it synced.
+    /// A put whose coordinator crashes after sending the write and before syncing it.
     TornPut { client: usize, at: usize, to: usize },
-    /// One replica's object reaches another.
+    /// One replica's object is merged into another's.
     Send { from: usize, to: usize },
-    /// The node stops uncleanly, keeping its disk.
+    /// The node crashes but keeps its disk.
     Crash { at: usize },
-    /// The node's copy is lost: bit rot, a wiped disk.
+    /// The node loses its copy, as through bit rot or a wiped disk.
     Lose { at: usize },
 }
 
@@ -311,14 +313,14 @@ impl History {
         let tombstones = siblings.filter(|(_, record)| record.value.is_none());
         let tombstones: Vec<Dot> = tombstones.map(|(dot, _)| *dot).collect();
         let done = self.replicas[at].write(&intent(Some(clock), value, request));
-        assert!(!self.writes.contains_key(&done.dot), "a dot was minted twice");
+        assert!(!self.writes.contains_key(&done.dot), "a dot was generated twice");
         // A write also covers the tombstones its coordinator holds.
         let dots = dots.into_iter().chain(tombstones).collect();
         self.writes.insert(done.dot, dots);
         done
     }
 
-    /// After a put the writer has seen its own write, and nothing else that is new.
+    /// Adds an acknowledged write, and nothing else, to the writer's context.
     fn acknowledge(&mut self, client: usize, dot: Dot) {
         self.clients[client].0.add_dot(dot);
         self.clients[client].1.insert(dot);
@@ -374,14 +376,14 @@ impl History {
         for (replica, model) in self.replicas.iter().zip(&self.models) {
             let empty = Object::default();
             let copy = replica.copy.as_ref().unwrap_or(&empty);
-            assert!(copy.siblings.keys().eq(&model.present), "{copy:?} against {model:?}");
+            assert!(copy.siblings.keys().eq(&model.present), "copy {copy:?} does not match model {model:?}");
             for dot in self.writes.keys() {
                 assert_eq!(copy.clock.covers(*dot), model.known.contains(dot), "{dot:?}");
             }
         }
     }
 
-    /// All replicas meet: they agree, on exactly the writes that no put's context covers.
+    /// Merges all replicas and asserts that exactly the writes that no put's context covers remain.
     fn converge_and_check(&mut self) {
         let (mut all, mut model) = (Object::default(), Model::default());
         for at in 0..self.replicas.len() {
@@ -413,7 +415,7 @@ proptest! {
     }
 }
 
-/// Objects of one key as replicas of one history come to hold them.
+/// Generates three copies of one key from the replicas of one random history.
 pub(super) fn related_objects() -> impl Strategy<Value = (Object, Object, Object)> {
     prop::collection::vec(op(), 1..30).prop_map(|ops| {
         let mut history = History::new(3);

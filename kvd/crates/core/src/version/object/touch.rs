@@ -1,5 +1,5 @@
-//! Touch: a new expiry for an existing version. It mints no dot, so whatever supersedes the version
-//! supersedes the touch as well.
+//! The touch operation, which sets a new expiry time on an existing version. It creates no dot, so
+//! any write that supersedes the version also supersedes the touch.
 
 use super::metadata::{NEVER, Touch};
 use super::{Coordinated, Object, WriteRefused};
@@ -36,8 +36,8 @@ impl Object {
         fields.touched_until_ms = fields.touched_until_ms.max(touch.ends_ms);
     }
 
-    /// A stamp above that of every touch in this copy, so that a later touch wins even if its
-    /// coordinator's clock is behind.
+    /// Returns a stamp greater than that of every touch in this copy, so that a later touch wins
+    /// even if its coordinator's clock is behind.
     pub(super) fn next_stamp(&self, now_ms: u64) -> u64 {
         let siblings = self.metadata.fields().into_iter().flat_map(|it| it.touches.values());
         let shards = self.metadata.counter().and_then(|counter| counter.last_stamp());

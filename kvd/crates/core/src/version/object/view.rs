@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// One value as a client sees it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Visible {
-    /// The write that produced it; for a counter, the newest add.
+    /// The write that produced the value; for a counter, the newest increment.
     pub dot: Dot,
     /// The value, with its current expiry.
     pub record: Record,
@@ -22,14 +22,14 @@ pub struct Visible {
     pub context: Seen,
 }
 
-/// Everything that counts toward the current window of a counter.
+/// The shards and adopted siblings that count toward the current window of a counter.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub(super) struct Parts {
     pub(super) shards: Vec<ShardPart>,
     pub(super) siblings: Vec<SiblingPart>,
 }
 
-/// An adopted sibling.
+/// A numeric sibling that has been adopted into a counter.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct SiblingPart {
     pub(super) dot: Dot,
@@ -47,7 +47,7 @@ impl Parts {
         self.shards.iter().map(ShardPart::amount).chain(siblings).fold(0, i128::wrapping_add)
     }
 
-    /// The window that ends last, which determines the expiry of the whole counter.
+    /// Returns the window that ends last, which determines the expiry of the whole counter.
     pub(super) fn window(&self) -> Option<Window> {
         let siblings = self.siblings.iter().map(|part| part.window);
         self.shards.iter().map(|part| part.span.window).chain(siblings).max()
@@ -59,7 +59,8 @@ impl Parts {
 }
 
 impl Object {
-    /// The values that a client sees at `now_ms`. `checksum` computes the checksum of a counter's sum.
+    /// Returns the values that a client sees at `now_ms`. `checksum` computes the checksum of a
+    /// counter's sum.
     pub fn visible(&self, now_ms: u64, checksum: impl FnOnce(&[u8]) -> u32) -> Vec<Visible> {
         let plain = self.live_groups(now_ms).into_iter().filter_map(|group| {
             let &(dot, record) = group.first()?;
@@ -84,26 +85,27 @@ impl Object {
         plain.chain(counter).collect()
     }
 
-    /// The number of [visible](Self::visible) values.
+    /// Returns the number of [visible](Self::visible) values.
     pub fn value_count(&self, now_ms: u64) -> usize {
         self.live_groups(now_ms).len() + usize::from(self.live_parts(now_ms).is_some())
     }
 
-    /// Whether a get finds the key.
+    /// Returns whether a get at `now_ms` finds the key.
     pub fn has_value(&self, now_ms: u64) -> bool {
         self.live_siblings(now_ms).next().is_some() || self.live_parts(now_ms).is_some()
     }
 
-    /// The live values that are not part of a counter, as they were written. A put that was retried
-    /// through another coordinator leaves two siblings and is listed once. Storage keeps both, because
-    /// dropping one would break the merge laws: a replica that had seen only the other would bring it back.
+    /// Returns the live values that are not part of a counter, as they were written. A put that was
+    /// retried through another coordinator leaves two siblings but is listed once. Storage keeps
+    /// both, because dropping one would break the merge laws: a replica that had seen only the
+    /// other would bring it back.
     pub fn live(&self, now_ms: u64) -> Vec<(Dot, &Record)> {
         let mut requests = BTreeSet::new();
         let is_first = |(_, it): &(Dot, &Record)| requests.insert((it.request, it.checksum));
         self.live_siblings(now_ms).filter(is_first).collect()
     }
 
-    /// The clock that covers the sibling `dot` and other attempts of the same request.
+    /// Returns a clock that covers the sibling `dot` and other attempts of the same request.
     pub fn context_of(&self, dot: Dot) -> Clock {
         let Some(shown) = self.siblings.get(&dot) else {
             return Clock::new();
@@ -116,7 +118,7 @@ impl Object {
         self.metadata.ends_ms(dot, record.ends_ms)
     }
 
-    /// The siblings that have an unexpired value and are not part of a counter.
+    /// Returns the siblings that have an unexpired value and are not part of a counter.
     pub(super) fn live_siblings(&self, now_ms: u64) -> impl Iterator<Item = (Dot, &Record)> {
         self.siblings.iter().map(|(dot, record)| (*dot, record)).filter(move |(dot, record)| {
             record.value.is_some()
@@ -125,7 +127,7 @@ impl Object {
         })
     }
 
-    /// The siblings whose value has expired, as far as this copy knows.
+    /// Returns the siblings whose values have expired according to this copy.
     pub(super) fn expired_siblings(&self, now_ms: u64) -> Vec<Dot> {
         let is_counting = self.live_parts(now_ms).is_some();
         let opened_ms = self.metadata.counter().map_or(0, |counter| counter.opened_ms);
@@ -139,8 +141,8 @@ impl Object {
         expired.map(|(dot, _)| *dot).collect()
     }
 
-    /// The live siblings, grouped by the value that they are shown as. All empty values form one group,
-    /// so that a set member that was added concurrently is not a conflict.
+    /// Returns the live siblings, grouped by the value that clients see. All empty values form one
+    /// group, so that a set member that was added concurrently is not a conflict.
     fn live_groups(&self, now_ms: u64) -> Vec<Vec<(Dot, &Record)>> {
         if self.siblings.len() == 1 {
             return self.live_siblings(now_ms).map(|only| vec![only]).collect();
@@ -156,7 +158,7 @@ impl Object {
         groups
     }
 
-    /// The parts of the counter's current window, whether or not it has expired.
+    /// Returns the parts of the counter's current window, whether or not it has expired.
     pub(super) fn parts(&self) -> Parts {
         let Some(counter) = self.metadata.counter() else { return Parts::default() };
         let opened_ms = counter.opened_ms;
@@ -169,7 +171,7 @@ impl Object {
         Parts { shards: counter.parts(), siblings: siblings.collect() }
     }
 
-    /// The parts of the counter, if it exists at `now_ms`.
+    /// Returns the parts of the counter, if it exists at `now_ms`.
     pub(super) fn live_parts(&self, now_ms: u64) -> Option<Parts> {
         Some(self.parts()).filter(|parts| parts.window().is_some_and(|it| now_ms < it.ends_ms))
     }
@@ -179,7 +181,7 @@ fn expiry(ends_ms: u64) -> Option<u64> {
     (ends_ms != NEVER).then_some(ends_ms)
 }
 
-/// The value of a record as a 64-bit integer.
+/// Parses the value of a record as a 64-bit integer.
 pub(crate) fn number(record: &Record) -> Option<i64> {
     match &record.value {
         Some(Value::Plain(text)) => str::from_utf8(text).ok()?.trim().parse().ok(),

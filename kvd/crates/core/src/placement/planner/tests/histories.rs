@@ -1,4 +1,5 @@
-//! Random histories of a cluster: every table is whole and fair, and no fewer moves lead to it.
+//! Applies random sequences of changes to a cluster and checks that every table is valid, balanced
+//! and reached with the minimum number of moves.
 
 use super::super::target::band;
 use super::super::{Plan, bits_wanted, mix, plan, scramble};
@@ -8,7 +9,7 @@ use crate::placement::layout::{Member, Table, samples};
 use crate::placement::planner::fair_shares;
 use std::collections::VecDeque;
 
-/// Numbers of chance, the same on each run.
+/// A deterministic pseudo-random number generator.
 struct Chance(u64);
 
 impl Chance {
@@ -22,17 +23,17 @@ impl Chance {
     }
 }
 
-/// A cluster that changes.
+/// A cluster that undergoes random changes.
 struct Cluster {
     chance: Chance,
     members: Vec<Member>,
-    /// Members that ever were.
+    /// The seed for the next member's UID, incremented for each member added.
     born: u64,
     zones: usize,
     n: u8,
     bits: u32,
     spread: u8,
-    /// Whether the ring is cut finer as the cluster grows.
+    /// Whether partitions are split as the cluster grows.
     grows: bool,
     table: Table,
 }
@@ -90,13 +91,13 @@ impl Cluster {
         self.members.sort_by_key(|member| member.uid);
     }
 
-    /// The first zones are the larger ones.
+    /// Returns a random zone, biased toward the lower-numbered zones.
     fn zone(&mut self) -> String {
         let (a, b) = (self.chance.below(self.zones), self.chance.below(self.zones));
         format!("z{}", a.min(b))
     }
 
-    /// Changes something and returns what was before in the slots of now.
+    /// Applies a change and returns the previous table, relabelled with the new slots.
     fn change(&mut self, step: Step) -> Table {
         let before = self.members.clone();
         let some = self.chance.below(before.len());
@@ -122,7 +123,7 @@ impl Cluster {
         table
     }
 
-    /// One change, planned and checked; returns how many replicas moved.
+    /// Applies, plans and checks one change. Returns the number of replicas moved.
     fn step(&mut self, step: Step, exact: bool) -> usize {
         let before = self.change(step);
         self.table = self.plan(Some(&before));
@@ -148,11 +149,11 @@ impl Cluster {
             }
         }
         self.check_loads();
-        assert_eq!(*table, self.plan(before), "a second run plans the same");
-        assert_eq!(*table, self.plan(Some(table)), "a plan of a planned table moves nothing");
+        assert_eq!(*table, self.plan(before), "planning should be deterministic");
+        assert_eq!(*table, self.plan(Some(table)), "replanning a planned table should move nothing");
     }
 
-    /// Loads are in the bands that `target.rs` promises.
+    /// Asserts that all loads are within the bands that `target.rs` guarantees.
     fn check_loads(&self) {
         let fair = fair_shares(&self.members, self.n, self.bits, self.spread).unwrap();
         for (load, fair) in loads(&self.table, self.members.len()).into_iter().zip(fair) {
@@ -168,7 +169,7 @@ impl Cluster {
     }
 }
 
-/// A ring cut twice as fine: each row becomes two.
+/// Returns the table with each partition split in two.
 fn doubled(table: &Table) -> Table {
     let rows = (0..table.partitions() as u32).flat_map(|p| [table.row(p), table.row(p)]);
     Table::new(table.n(), rows.flatten().copied().collect())
@@ -215,9 +216,9 @@ fn histories_of_all_sizes_stay_fair_and_whole() {
     random_steps(&mut cluster, 2, false);
 }
 
-/// Fewest replicas that have to move from `before` to any table with the targets of `plan`: a
-/// min-cost flow by successive shortest paths (Bellman and Ford's, with a queue), on the whole
-/// network, written out.
+/// Returns the minimum number of replicas that must move from `before` to any table with the
+/// targets of `plan`. It computes a min-cost flow on the explicit network, using successive
+/// shortest paths with a queue-based Bellman-Ford search.
 fn exact_moves(plan: &Plan<'_>, before: &Table) -> usize {
     let (nodes, zones, q) = (plan.members.len(), plan.zones.sizes.len(), plan.q);
     let (source, sink) = (0, 1);
@@ -240,7 +241,7 @@ fn exact_moves(plan: &Plan<'_>, before: &Table) -> usize {
         flow.arc(row(partition), sink, plan.n, 0);
     }
     let (sent, cost) = flow.send_all(source, sink);
-    assert_eq!(sent, plan.n * q, "the targets can be met");
+    assert_eq!(sent, plan.n * q, "the targets should be feasible");
     cost as usize
 }
 
@@ -250,7 +251,7 @@ struct Arc {
     cost: i64,
 }
 
-/// Arcs in pairs: each is followed by its reverse.
+/// A flow network. Arcs are stored in pairs, each followed by its reverse.
 struct Flow {
     arcs: Vec<Arc>,
     of: Vec<Vec<usize>>,
@@ -314,7 +315,7 @@ fn a_finer_ring_moves_next_to_nothing() {
     for (seed, nodes) in [(5_000, 12), (5_001, 30), (5_002, 60), (5_003, 200)] {
         let mut cluster = Cluster::new(seed, nodes, None);
         let moved = cluster.step(Step::Double, false);
-        // A node that held its share rounded up may hold one too many of twice the share.
+        // A node whose share was rounded up may have one replica too many after the split.
         assert!(moved <= nodes, "{moved} moved");
     }
 }

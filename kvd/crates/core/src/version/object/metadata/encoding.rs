@@ -26,7 +26,7 @@ use crate::version::vector::Actor;
 use bytes::{Buf, BufMut, Bytes};
 
 impl Metadata {
-    /// The canonical encoding; no bytes if the metadata is empty.
+    /// Returns the canonical encoding, which is empty if the metadata is empty.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         let Some(fields) = self.fields() else { return out };
@@ -45,7 +45,7 @@ impl Metadata {
         out
     }
 
-    /// Reads metadata that is not empty, and leaves the rest of `bytes`.
+    /// Decodes non-empty metadata from the start of `bytes` and advances past it.
     pub(in crate::version::object) fn decode(bytes: &mut Bytes) -> Result<Self, DecodeError> {
         let start = bytes.clone();
         let touched_until_ms = bytes.try_get_u64()?;
@@ -65,7 +65,7 @@ impl Metadata {
         // Digests hash the encoding, so a second encoding of the same state must not exist.
         match metadata.encode() == start[..start.len() - bytes.len()] {
             true => Ok(metadata),
-            false => Err(DecodeError::Malformed("metadata that is not in canonical form")),
+            false => Err(DecodeError::Malformed("object metadata is not in canonical form")),
         }
     }
 }
@@ -139,12 +139,12 @@ pub(crate) fn put_position(out: &mut Vec<u8>, Position { version, total }: Posit
     out.put_slice(&total.to_be_bytes()[size_of::<i128>() - length..]);
 }
 
-/// Reads what [`put_position`] wrote.
+/// Reads a position written by [`put_position`].
 pub(crate) fn get_position(bytes: &mut Bytes) -> Result<Position, DecodeError> {
     let version = Counter(bytes.try_get_u64()?);
     let length = usize::from(bytes.try_get_u8()?);
     if !(1..=size_of::<i128>()).contains(&length) {
-        return Err(DecodeError::Malformed("a counter total of an invalid length"));
+        return Err(DecodeError::Malformed("a counter total has an invalid length"));
     }
     let mut total = i128::from(bytes.try_get_i8()?);
     for _ in 1..length {
