@@ -109,7 +109,7 @@ impl Manifest {
     }
 
     /// Reads the manifest of the backup in a directory, or its copy if the manifest is unreadable.
-    /// Also returns which of the two is damaged, if either is.
+    /// Also returns which of the two is corrupt, if either is.
     pub(super) fn read(backup: &Path) -> Result<(Self, Option<Damaged>), Failure> {
         let read = |name: &str| {
             let bytes = fs::read(backup.join(name)).map_err(|error| error.to_string())?;

@@ -53,7 +53,7 @@ fn height(x: f64) -> f64 {
     (-SKEW * x.ln()).exp()
 }
 
-/// Returns the integral of [`height`].
+/// Returns the integral of [`density`].
 fn area(x: f64) -> f64 {
     ((1.0 - SKEW) * x.ln()).exp_m1() / (1.0 - SKEW)
 }
