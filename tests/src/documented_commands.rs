@@ -4,23 +4,25 @@
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 
-/// What a placeholder of `format!` becomes: it passes for a name, a number and a file.
+/// The replacement for a `format!` placeholder. It is valid as a name, a number and a file name.
 const FILLED_IN: &str = "1";
 
-/// A command that somebody is told to type.
+/// A command that a message or a documentation page tells users to run.
 #[allow(dead_code, reason = "each crate uses a part of it")]
 pub(crate) struct Said {
-    /// The file that says so.
+    /// The file that contains the command.
     pub(crate) place: String,
-    /// The word before it on its line.
+    /// The word that precedes the command on its line.
     pub(crate) before: String,
-    /// Its words, without what a shell does with them.
+    /// The command's arguments, with quotes and redirections removed.
     pub(crate) words: Vec<String>,
-    /// It stands within a text, which may only name the command: `nodes wait` does not say for whom.
+    /// Whether the command is inline in prose, where it may be incomplete, such as `nodes wait`
+    /// without a node.
     pub(crate) is_named: bool,
 }
 
-/// Every command of `program` in the strings of all programs and in what the docs show as typed.
+/// Finds every `program` command in the string literals and help text of all programs, and in the
+/// documentation.
 pub(crate) fn everywhere(program: &str) -> Vec<Said> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("crates are in the workspace");
     let mut texts = Vec::new();
@@ -29,7 +31,7 @@ pub(crate) fn everywhere(program: &str) -> Vec<Said> {
             let code = read(&file);
             let code = code.split("#[cfg(test)]\nmod tests").next().unwrap_or_default();
             texts.extend(strings(code).iter().map(|text| (file.clone(), filled_in(text), false)));
-            // Help is written as comments, and these read like a page.
+            // Help text is written as doc comments, so parse those as Markdown.
             let comments = code.lines().filter_map(|line| line.trim_start().strip_prefix("/// "));
             let comments = comments.collect::<Vec<_>>().join("\n");
             texts.extend(
@@ -50,7 +52,7 @@ pub(crate) fn everywhere(program: &str) -> Vec<Said> {
     texts.into_iter().flat_map(of).collect()
 }
 
-/// Fails with all that `parse` does not understand, or if `least` were not found at all.
+/// Asserts that at least `least` commands were found and that `parse` accepts all of them.
 pub(crate) fn assert_understood<E: Display>(
     said: &[Said],
     least: usize,
@@ -60,13 +62,13 @@ pub(crate) fn assert_understood<E: Display>(
     let wrong = |it: &Said| {
         let line = format!("{}: {}", it.place, it.words.join(" "));
         if it.words.iter().any(|word| word.contains('…')) {
-            return Some(format!("{line}\n    … cannot be typed"));
+            return Some(format!("{line}\n    … is not valid in a command"));
         }
         let error = parse(it).err()?.to_string();
         Some(format!("{line}\n    {}", error.lines().next().unwrap_or_default()))
     };
     let wrong: Vec<String> = said.iter().filter_map(wrong).collect();
-    assert!(wrong.is_empty(), "not understood as typed:\n{}", wrong.join("\n"));
+    assert!(wrong.is_empty(), "these documented commands do not parse:\n{}", wrong.join("\n"));
 }
 
 fn read(file: &Path) -> String {
@@ -74,17 +76,17 @@ fn read(file: &Path) -> String {
 }
 
 fn files(folder: &Path, ending: &str) -> Vec<PathBuf> {
-    let entries = std::fs::read_dir(folder).expect("a folder of the workspace");
+    let entries = std::fs::read_dir(folder).expect("failed to read the directory");
     let of = |path: PathBuf| match path.is_dir() {
         true if path.ends_with("tests") => Vec::new(),
         true => files(&path, ending),
         false if path.extension().is_some_and(|it| it == ending) => vec![path],
         false => Vec::new(),
     };
-    entries.flat_map(|entry| of(entry.expect("an entry").path())).collect()
+    entries.flat_map(|entry| of(entry.expect("failed to read a directory entry").path())).collect()
 }
 
-/// The text of each string literal.
+/// Returns the contents of each string literal in Rust source code.
 fn strings(code: &str) -> Vec<String> {
     let mut found = Vec::new();
     let mut rest = code;
@@ -98,7 +100,7 @@ fn strings(code: &str) -> Vec<String> {
             [b'\'', _, b'\'', ..] => &from[3..],
             [b'"', ..] if raw.ends_with('r') => {
                 let end = format!("\"{hashes}");
-                let (text, rest) = from[1..].split_once(&end).expect("a raw string ends");
+                let (text, rest) = from[1..].split_once(&end).expect("unterminated raw string");
                 found.push(text.to_owned());
                 rest
             }
@@ -113,7 +115,7 @@ fn strings(code: &str) -> Vec<String> {
     found
 }
 
-/// A string literal up to its end, and what follows.
+/// Parses the remainder of a string literal, and returns its contents and the text after it.
 fn literal(from: &str) -> (String, &str) {
     let (mut text, mut chars) = (String::new(), from.chars());
     while let Some(c) = chars.next() {
@@ -127,7 +129,7 @@ fn literal(from: &str) -> (String, &str) {
             c => text.push(c),
         }
     }
-    panic!("a string without an end: {text}");
+    panic!("unterminated string literal: {text}");
 }
 
 fn filled_in(text: &str) -> String {
@@ -142,8 +144,8 @@ fn filled_in(text: &str) -> String {
     filled.replace('\u{1}', "{").replace('\u{2}', "}")
 }
 
-/// What a page shows as typed: lines with a prompt, all lines of a block for a shell, and code within the
-/// text, which only may be.
+/// Extracts candidate commands from a Markdown page: lines with a prompt, all lines of `sh` blocks,
+/// and inline code. Inline code is flagged, because it may be incomplete.
 fn examples(page: &str) -> Vec<(String, bool)> {
     let mut found = Vec::new();
     for (at, part) in page.split("```").enumerate() {
@@ -161,8 +163,8 @@ fn examples(page: &str) -> Vec<(String, bool)> {
     found
 }
 
-/// The words of each command of `program`, and the word before it. A command ends where a shell's
-/// would, with its line, its backticks, or at two spaces.
+/// Returns the arguments of each `program` command in a text, with the word that precedes it. A
+/// command ends at a shell operator, the end of the line, a backtick or two consecutive spaces.
 fn commands(text: &str, program: &str) -> Vec<(String, Vec<String>)> {
     let mut found = Vec::new();
     for line in text.lines() {
@@ -197,7 +199,7 @@ fn words(text: &str) -> Vec<String> {
             ' ' if chars.peek() == Some(&' ') => break,
             ' ' => words.extend(word.take()),
             '<' | '>' => {
-                // `2> log`: the number is the shell's.
+                // In `2> log`, the number is part of the redirection.
                 word = word.filter(|word| !word.chars().all(|c| c.is_ascii_digit()));
                 break;
             }

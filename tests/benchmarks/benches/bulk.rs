@@ -1,12 +1,12 @@
-//! Rows that are loaded, dumped and backed up, and keys asked for in batches beside one by one: N=3 R=2 W=2,
-//! small values. First of three nodes, each of which is a replica of every key; then of seven, where the node
-//! that is asked is a replica of fewer than half.
+//! Measures load, dump and backup throughput, and compares batch requests with single requests, at
+//! N=3 R=2 W=2 with small values. The first part uses three nodes, each a replica of every key. The
+//! second uses seven, where the coordinator is a replica of fewer than half of the keys.
 //!
 //! `cargo build --release --workspace && cargo bench -p benchmarks --bench bulk`
 //!
-//! `KVD_BENCH_ROWS` says how many rows there are (50,000 unless it says). Put into the `deps` folder beside the
-//! binaries of an earlier release, it measures those: `bulk load` leaves out what they may lack, and
-//! `bulk many-nodes` all but the second part.
+//! `KVD_BENCH_ROWS` sets the number of rows (default 50,000). To measure an earlier release, copy
+//! this benchmark into the `deps` directory next to its binaries. `bulk load` skips the features
+//! that such a release may lack, and `bulk many-nodes` runs only the second part.
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 pub mod measure;
@@ -19,12 +19,12 @@ use proto::v1::{GetManyRequest, GetRequest, PutManyRequest, PutRequest, get_outc
 use std::time::{Duration, Instant};
 use tests::process::{Cluster, ok};
 
-/// Single requests at once, and keys of one batch.
+/// The number of concurrent single requests.
 const AT_ONCE: usize = 64;
 const TOGETHER: usize = 256;
 const BATCHES_AT_ONCE: usize = 4;
 
-/// More than have a copy of a key.
+/// The size of the second cluster, which is larger than the replication factor.
 const MANY_NODES: usize = 7;
 
 struct Bench {
@@ -33,7 +33,7 @@ struct Bench {
 }
 
 impl Bench {
-    /// Prints a line; gives how long it took.
+    /// Times `work`, prints one table row, and returns the elapsed time.
     fn measure(&self, what: &str, beside: Option<Duration>, work: impl FnOnce()) -> Duration {
         let (before, started) = (Used::by(&self.cluster), Instant::now());
         work();
@@ -114,7 +114,7 @@ impl Bench {
     fn back_up(&self) {
         let folder = self.cluster.dir().join("backups").display().to_string();
         let backup = ["backup", "create", &folder, "--timeout", "60s"];
-        for what in ["kvctl backup create", "the same again"] {
+        for what in ["kvctl backup create", "incremental backup"] {
             self.measure(what, None, || drop(ok(self.cluster.kvctl(&backup))));
         }
     }
@@ -151,7 +151,7 @@ fn begin(nodes: usize, rows: usize) -> Bench {
         format!("{nodes} nodes"),
         "rows/s",
         "server us",
-        "beside"
+        "speedup"
     );
     Bench { cluster: Cluster::start(nodes), rows }
 }

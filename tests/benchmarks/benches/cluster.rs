@@ -1,9 +1,9 @@
-//! A real cluster under load: three nodes, N=3 R=2 W=2, 1 KiB values.
+//! Measures a real cluster under load: three nodes, N=3 R=2 W=2, 1 KiB values.
 //!
 //! `cargo build --release --workspace && cargo bench -p benchmarks --bench cluster`
 //!
-//! CPU per operation, summed over the server processes, is the figure that holds on a shared
-//! machine; rates and latencies are of this run on this machine.
+//! CPU time per operation, summed over the server processes, is the most reliable figure on a
+//! shared machine. Throughput and latency are specific to the run and the machine.
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 pub mod measure;
@@ -28,7 +28,8 @@ enum Op {
     Get,
 }
 
-/// What is done, and whether over HTTP/1.1, by connections that stay open.
+/// The operation to measure, and whether to send it over HTTP/1.1 keep-alive connections instead of
+/// gRPC.
 #[derive(Clone, Copy)]
 struct How {
     op: Op,
@@ -42,7 +43,7 @@ impl How {
     }
 }
 
-/// Puts are of new keys; gets go round those that were put.
+/// The shared state of a run. Puts write new keys, and gets cycle through the keys written so far.
 struct Load {
     how: How,
     until: Instant,
@@ -82,9 +83,9 @@ impl Load {
 }
 
 fn main() {
-    // In the clear, then secured: the difference is what TLS costs.
+    // Run with plaintext and then with TLS. The difference is the cost of TLS.
     for (how, cluster) in
-        [("in the clear", Cluster::start(3)), ("by TLS", Cluster::secured_with(3, |_| {}))]
+        [("plaintext", Cluster::start(3)), ("TLS", Cluster::secured_with(3, |_| {}))]
     {
         let clients: Vec<Client> = (0..3).map(|at| cluster.client(at)).collect();
         println!("{how}");
@@ -106,7 +107,7 @@ fn main() {
     }
 }
 
-/// One line of the table; returns how many keys there are now.
+/// Measures and prints one table row. Returns the number of keys written so far.
 fn measure(cluster: &Cluster, clients: &[Client], how: How, concurrency: usize, put: u64) -> u64 {
     let before = Used::by(cluster);
     let started = Instant::now();

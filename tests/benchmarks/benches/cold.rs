@@ -1,12 +1,13 @@
-//! `kvctl dump` and a fourth node, where the data is on disk and not in memory: N=3, 1 KiB values.
+//! Measures `kvctl dump` and adding a fourth node when the data is on disk and not cached, at N=3
+//! with 1 KiB values.
 //!
 //! `cargo build --release --workspace && cargo bench -p benchmarks --bench cold`
 //!
-//! | variable | what | unless it says |
+//! | Variable | Meaning | Default |
 //! |---|---|---|
-//! | `KVD_BENCH_KEYS` | how many values | 600000 |
-//! | `KVD_BENCH_CGROUP` | directory of a control group that limits the memory of all nodes together | none: what was read once stays cached |
-//! | `KVD_BENCH_BESIDE` | other builds of kvd to measure, separated by colons | none |
+//! | `KVD_BENCH_KEYS` | Number of values | 600000 |
+//! | `KVD_BENCH_CGROUP` | Directory of a cgroup that limits the total memory of all nodes | None, so data stays cached once read |
+//! | `KVD_BENCH_BESIDE` | Other kvd builds to measure, separated by colons | None |
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 pub mod measure;
@@ -19,7 +20,7 @@ use tests::topology::throttle;
 
 const VALUE_BYTES: usize = 1024;
 
-/// Starts a node in the control group, if there is one.
+/// Starts a node and moves it into the cgroup, if one is configured.
 fn start_confined(node: &mut Node) {
     node.start();
     if let Some(group) = std::env::var_os("KVD_BENCH_CGROUP") {
@@ -27,7 +28,7 @@ fn start_confined(node: &mut Node) {
     }
 }
 
-/// Runs kvctl and prints a line; returns its output.
+/// Times a kvctl command with a cold cache, prints one table row, and returns the command's output.
 fn measure(cluster: &Cluster, what: &str, args: &[&str]) -> Vec<u8> {
     evict(cluster);
     let (before, started) = (Used::by(cluster), Instant::now());
@@ -54,7 +55,7 @@ fn main() {
         let mut cluster = Cluster::start_with(3, prepare);
         fill(&cluster, &[0, 1, 2].map(|at| cluster.client(at)), 0..keys, VALUE_BYTES);
         for node in &mut cluster.nodes {
-            node.stop(); // memory that it has would not count in the group
+            node.stop(); // memory allocated earlier would not be charged to the cgroup
             start_confined(node);
         }
         (0..3).for_each(|at| cluster.wait_until_up(at, &["n1", "n2", "n3"]));
@@ -62,7 +63,7 @@ fn main() {
         let rows = measure(&cluster, "dump", &["dump", "--timeout", "60s"]);
         assert_eq!(rows.split_inclusive(|byte| *byte == b'\n').count() as u64, keys);
 
-        throttle(&cluster, &cluster.client(0), 0); // not at all
+        throttle(&cluster, &cluster.client(0), 0); // no rate limit
         let mut node = Node::new(cluster.dir(), "n4");
         prepare(&mut node);
         start_confined(&mut node);

@@ -1,4 +1,4 @@
-//! What the decisions on every request's way cost: `cargo bench -p kvd`.
+//! Microbenchmarks of the core logic on the request path: `cargo bench -p benchmarks --bench core`.
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 use bytes::Bytes;
@@ -52,7 +52,7 @@ fn layout(nodes: u128) -> Layout {
     Layout::genesis("bench", (1..=nodes).map(member).collect(), keyspace).unwrap()
 }
 
-/// An object of `siblings` values of 1 KiB, one by each of so many coordinators.
+/// Returns an object with `siblings` values of 1 KiB, each from a different coordinator.
 fn object(siblings: u64) -> Object {
     let mut all = Object::default();
     for i in 1..=siblings {
@@ -159,22 +159,23 @@ fn context_open(bencher: Bencher<'_, '_>) {
     bencher.bench_local(|| sealer.open(black_box(&key), &context).unwrap());
 }
 
-/// What a put adds to its leaf: the digest of the record it was, and of the one it is, cost as much.
+/// Measures the digest that a put adds to its Merkle leaf. A put computes one for the old record
+/// and one for the new.
 #[divan::bench(args = [1, 3])]
 fn merkle_digest(bencher: Bencher<'_, '_>, siblings: u64) {
     let object = object(siblings);
     bencher.bench(|| Digest::of(black_box(b"user:0000000000000000000"), black_box(&object)));
 }
 
-/// Two replicas of a million keys, of which so many differ, from the partitions they share down to
-/// the leaves: the part of a comparison that is not disk or network.
+/// Measures the CPU part of an anti-entropy round: descending from the shared partitions to the
+/// leaves of two replicas with a million keys, of which `differing` differ.
 #[divan::bench(args = [0, 10, 10_000])]
 fn merkle_compare_a_million(bencher: Bencher<'_, '_>, differing: u32) {
     const KEYS: u32 = 1_000_000;
     let mut ours = vec![Leaf::default(); LEAVES as usize];
     let mut theirs = ours.clone();
     for i in 0..KEYS {
-        // As good as hashed.
+        // The multiplication spreads the values like a hash.
         let digest = Digest(u128::from(i).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835));
         let place = (digest.0 >> 110) as usize;
         ours[place].add(digest);
@@ -191,7 +192,7 @@ fn merkle_compare_a_million(bencher: Bencher<'_, '_>, differing: u32) {
         loop {
             let asked = descent.ask();
             let (Some(first), Some(last)) = (asked.first(), asked.last()) else { break };
-            // As the store walks: from the first leaf asked for to the last.
+            // Scan as the store does, from the first requested leaf to the last.
             let walked = first.first as usize..last.end() as usize;
             let sums = |side: &[(u32, Leaf)]| merkle::sums(&asked, side[walked.clone()].to_vec());
             found += descent.tell(&asked, &sums(&ours), &sums(&theirs)).len();

@@ -1,18 +1,19 @@
-//! What adding a node takes, what clients notice of it, and how load follows weight: real nodes,
-//! N=3 R=2 W=2.
+//! Measures the cost of adding a node, its effect on client latency, and how load follows node
+//! weights, on real nodes at N=3 R=2 W=2.
 //!
 //! `cargo build --release --workspace && cargo bench -p benchmarks --bench elastic [-- SECTION]`
 //!
-//! Sections: `grow`, `weight`. From the environment:
+//! The sections are `grow` and `weight`. These environment variables configure them:
 //!
-//! | variable | what | unless it says |
+//! | Variable | Meaning | Default |
 //! |---|---|---|
-//! | `KVD_BENCH_MIB` | values that three nodes hold before a fourth comes | 1024 |
-//! | `KVD_BENCH_RATE`, `KVD_BENCH_CLIENTS` | requests a second meanwhile, and who makes them | 500, 8 |
-//! | `KVD_BENCH_THROTTLE_MIB` | what a node may receive a second: all of it once more, like that | not done |
-//! | `KVD_BENCH_OPS` | requests of each way to ask | 50000 |
+//! | `KVD_BENCH_MIB` | MiB of values stored on three nodes before the fourth joins | 1024 |
+//! | `KVD_BENCH_RATE`, `KVD_BENCH_CLIENTS` | Requests per second during the join, and the number of clients | 500, 8 |
+//! | `KVD_BENCH_THROTTLE_MIB` | If set, repeats `grow` with this per-node transfer limit in MiB/s | Unset |
+//! | `KVD_BENCH_OPS` | Number of requests per routing strategy | 50000 |
 //!
-//! Rates and latencies are of this run on this machine; compare those of one run with each other.
+//! Throughput and latency are specific to the run and the machine. Compare figures only within one
+//! run.
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 pub mod measure;
@@ -52,21 +53,21 @@ fn main() {
     println!("\n{}", machine());
 }
 
-// === a fourth node ===
+// === adding a node ===
 
-/// Length of the values that move.
+/// The size of the values that are transferred.
 const MOVED_BYTES: usize = 16 * 1024;
 
-/// Length of those that clients put meanwhile, and how many keys each client has for them.
+/// The size of the values that clients write during the transfer.
 const PUT_BYTES: usize = 1024;
 const KEYS_OF_A_CLIENT: usize = 500;
 
-/// The load goes on for so long before anything is measured, and is then measured for so long
-/// before and after the change.
+/// The warm-up period before any measurement. `WINDOW` is the measurement period before and after
+/// the change.
 const LEAD_IN: Duration = Duration::from_secs(5);
 const WINDOW: Duration = Duration::from_secs(20);
 
-/// How far the copies are is looked at so often, and no change may take longer than this.
+/// The interval between checks of the transfer progress.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 const GIVE_UP_AFTER: Duration = Duration::from_secs(1800);
 
@@ -97,11 +98,11 @@ fn grow_at(throttle_mib: Option<u64>) {
     std::thread::sleep(LEAD_IN);
     let before = Moment::now(&cluster);
     std::thread::sleep(WINDOW);
-    // A new one: nobody drove the connections of the others meanwhile, and they are given up.
+    // Use a new client, because the idle ones were not polled and their connections were dropped.
     let client = cluster.client(0);
     let plan = plan(&cluster, &client, vec![add(&cluster.nodes[n4], "", 0)]);
     let applied = Moment::now(&cluster);
-    let started = try_apply(&cluster, &client, &plan, &[]).expect("an operation");
+    let started = try_apply(&cluster, &client, &plan, &[]).expect("failed to apply the plan");
     let moved = watch(&cluster, &client, started, applied.at);
     std::thread::sleep(WINDOW);
     let after = Moment::now(&cluster);
@@ -111,7 +112,7 @@ fn grow_at(throttle_mib: Option<u64>) {
     let copying = (moved.copied.at - applied.at).as_secs_f64();
     let all = (moved.settled.at - applied.at).as_secs_f64();
     let rate = match moved.throttle {
-        0 => "no bound".to_owned(),
+        0 => "no limit".to_owned(),
         rate => format!("{:.0} MiB/s at most", rate as f64 / MIB),
     };
     println!(
@@ -128,7 +129,7 @@ fn grow_at(throttle_mib: Option<u64>) {
         held as f64 / MIB,
     );
     let (rate, workers) = Load::size();
-    println!("clients: {workers}, together {rate} requests a second, half gets, half puts");
+    println!("clients: {workers}, {rate} requests per second in total, half gets and half puts");
     println!(
         "{:<22} {:>6} {:>6} {:>6} {:>7}   {:>5} {:>6} {:>6} {:>8} {:>8} {:>8}   {:>6} {:>6}",
         "",
@@ -137,7 +138,7 @@ fn grow_at(throttle_mib: Option<u64>) {
         "others",
         "late ms",
         "",
-        "asked",
+        "sent",
         "failed",
         "p50 ms",
         "p99 ms",
@@ -148,8 +149,8 @@ fn grow_at(throttle_mib: Option<u64>) {
     let phases = [
         ("before", &before, &applied),
         ("during", &applied, &moved.settled),
-        ("  while copies come", &applied, &moved.copied),
-        ("  until it is settled", &moved.copied, &moved.settled),
+        ("  during transfers", &applied, &moved.copied),
+        ("  while settling", &moved.copied, &moved.settled),
         ("after", &moved.settled, &after),
     ];
     for (name, from, to) in phases {
@@ -165,14 +166,15 @@ fn grow_at(throttle_mib: Option<u64>) {
             println!("{name:<22} {about:>28}   {}", seen.row(kind, &usual));
         }
     }
-    println!("nodes, others: cores that the nodes, and that processes of somebody else, kept busy");
+    println!("nodes, others: CPU cores used by the nodes and by unrelated processes");
     println!(
-        "late: how late a thread of the benchmark woke that only sleeps, at worst; x: times before"
+        "late: worst wake-up delay of an idle benchmark thread; x: ratio to the before phase"
     );
     let during = |it: &&Request| it.due >= applied.at && it.due < moved.settled.at;
     if let Some(longest) = requests.iter().filter(during).max_by_key(|it| it.took) {
         println!(
-            "the longest request during it took {:.0} ms, {:.1} s after the plan was applied",
+            "the slowest request during the change took {:.0} ms, {:.1} s after the plan was \
+             applied",
             longest.took.as_secs_f64() * 1000.0,
             (longest.due - applied.at).as_secs_f64(),
         );
@@ -180,7 +182,7 @@ fn grow_at(throttle_mib: Option<u64>) {
     failures(&requests);
 }
 
-/// A moment, and the processor time used until then.
+/// A point in time, and the CPU time used up to it.
 struct Moment {
     at: Instant,
     nodes_us: u64,
@@ -194,7 +196,8 @@ impl Moment {
         Self { at: Instant::now(), nodes_us, others_us: cpu_us_of_all().saturating_sub(ours_us) }
     }
 
-    /// Seconds, and the cores kept busy meanwhile by the nodes and by others.
+    /// Formats the elapsed seconds, and the average number of cores used by the nodes and by other
+    /// processes.
     fn until(&self, to: &Self) -> String {
         let seconds = (to.at - self.at).as_secs_f64();
         let cores = |from: u64, to: u64| to.saturating_sub(from) as f64 / 1e6 / seconds;
@@ -204,13 +207,14 @@ impl Moment {
     }
 }
 
-/// What became of the change.
+/// The timeline and size of a completed transfer.
 struct Moved {
-    /// When all copies were there, and when nothing of what was before counted any more.
+    /// The time at which all copies were transferred. `settled` is when the old layout became
+    /// inactive.
     copied: Moment,
     settled: Moment,
     copies: u64,
-    /// As its nodes last told.
+    /// The number of bytes transferred, as last reported by the nodes.
     bytes: u64,
     throttle: u64,
 }
@@ -218,7 +222,7 @@ struct Moved {
 fn watch(cluster: &Cluster, client: &Client, started: Op, applied: Instant) -> Moved {
     let (mut copied, mut copies, mut bytes) = (None, 0, 0);
     loop {
-        let now = op(cluster, client, &started.id).expect("the operation is known");
+        let now = op(cluster, client, &started.id).expect("the operation exists");
         copies = copies.max(now.copies_total);
         bytes = bytes.max(now.bytes_done);
         let ended = now.ended_at_ms > 0;
@@ -229,12 +233,12 @@ fn watch(cluster: &Cluster, client: &Client, started: Op, applied: Instant) -> M
             let settled = Moment::now(cluster);
             return Moved { copied, settled, copies, bytes, throttle: now.throttle };
         }
-        assert!(applied.elapsed() < GIVE_UP_AFTER, "it does not end: {now:#?}");
+        assert!(applied.elapsed() < GIVE_UP_AFTER, "the operation did not finish: {now:#?}");
         std::thread::sleep(LOOK_EVERY);
     }
 }
 
-/// What a node says of itself: what others know of it is older.
+/// Returns a node's own view of itself, which is fresher than its peers' views.
 fn own_view(cluster: &Cluster, position: usize) -> (NodeView, NodeStats) {
     let client = cluster.client(position);
     let ask = GetClusterRequest::default();
@@ -255,13 +259,13 @@ enum Kind {
 
 struct Request {
     kind: Kind,
-    /// When it was due: one that had to wait for the one before it has been waited for.
+    /// The scheduled start time. Time spent waiting for the previous request counts as latency.
     due: Instant,
     took: Duration,
     failed: Option<String>,
 }
 
-/// Requests at a steady rate, on threads of their own, whatever becomes of them.
+/// A fixed-rate load on dedicated threads, which continues regardless of errors.
 struct Load {
     runtime: tokio::runtime::Runtime,
     stop: Arc<AtomicBool>,
@@ -269,7 +273,8 @@ struct Load {
     sleeper: std::thread::JoinHandle<Vec<Late>>,
 }
 
-/// When a thread that only sleeps woke, and how much too late: what the machine alone adds.
+/// The due time and wake-up delay of an idle thread, which show the latency that the machine itself
+/// adds.
 type Late = (Instant, Duration);
 
 fn sleep_until(stop: &AtomicBool) -> Vec<Late> {
@@ -289,13 +294,13 @@ fn latest_ms(late: &[Late], from: &Moment, to: &Moment) -> f64 {
 }
 
 impl Load {
-    /// Requests a second, and clients that make them.
+    /// Returns the request rate per second and the number of clients.
     fn size() -> (u32, u32) {
         let number = |name, or| number_from_env(name, or).max(1) as u32;
         (number("KVD_BENCH_RATE", 500), number("KVD_BENCH_CLIENTS", 8))
     }
 
-    /// Returns once every client has put its keys.
+    /// Starts the load, and returns once every client has written its keys.
     fn start(addresses: Vec<String>) -> Self {
         let mut builder = tokio::runtime::Builder::new_multi_thread();
         let runtime = builder.worker_threads(1).enable_all().build().unwrap();
@@ -322,7 +327,8 @@ impl Load {
         Self { runtime, stop, workers, sleeper }
     }
 
-    /// All that was asked, once the last is answered, and how the machine was meanwhile.
+    /// Stops the load, waits for in-flight requests, and returns the request samples and the
+    /// wake-up delays.
     fn stop(self) -> (Vec<Request>, Vec<Late>) {
         self.stop.store(true, Ordering::Relaxed);
         let workers = self.workers.into_iter();
@@ -331,7 +337,7 @@ impl Load {
     }
 }
 
-/// A client with keys that nobody else writes.
+/// A load client with its own private set of keys.
 struct Asker {
     number: u32,
     client: Client,
@@ -341,11 +347,11 @@ struct Asker {
     keys: Vec<Known>,
 }
 
-/// What it knows of one of its keys.
+/// A client's state for one of its keys.
 #[derive(Clone, Default)]
 struct Known {
     context: Bytes,
-    /// The last put that was acknowledged.
+    /// The sequence number of the last acknowledged put.
     put: u64,
 }
 
@@ -369,7 +375,8 @@ impl Asker {
         let mut free = Instant::now();
         while !stop.load(Ordering::Relaxed) {
             tokio::time::sleep_until(due.into()).await;
-            // That a timer wakes late is not the cluster's doing; that the last took long is.
+            // Exclude timer lateness from the latency, but include the delay caused by a slow
+            // previous request.
             let began = if free > due { due } else { Instant::now() };
             let (key, get) = (self.rng.below(KEYS_OF_A_CLIENT), self.rng.percent(50));
             let (kind, failed) = match get {
@@ -387,7 +394,7 @@ impl Asker {
         format!("client:{}:{key}", self.number).into()
     }
 
-    /// Why it failed, if it did.
+    /// Reads a key, and returns an error message if the get failed or was stale.
     async fn get(&mut self, at: usize) -> Option<String> {
         let ask = GetRequest { key: self.name(at), ..Default::default() };
         match self.client.kv().get(ask).await {
@@ -398,7 +405,7 @@ impl Asker {
                 let put = |value: &Bytes| u64::from_be_bytes(value[..8].try_into().unwrap());
                 let newest = reply.siblings.iter().map(|it| put(&it.value)).max();
                 let stale = newest.is_none_or(|newest| newest < known.put);
-                stale.then(|| "a get did not return what was put".to_owned())
+                stale.then(|| "a get returned a stale value".to_owned())
             }
             Err(status) => Some(format!("get: {:?}: {}", status.code(), status.message())),
         }
@@ -419,7 +426,7 @@ impl Asker {
     }
 }
 
-/// What clients saw of one kind of request in one phase.
+/// Latency and failure statistics for one kind of request in one phase.
 struct Seen {
     sorted_us: Vec<u64>,
     failed: usize,
@@ -451,47 +458,47 @@ impl Seen {
     }
 }
 
-/// Each way of failing, with how often.
+/// Prints each distinct error with its count.
 fn failures(requests: &[Request]) {
     let mut ways: BTreeMap<&str, usize> = BTreeMap::new();
     for why in requests.iter().filter_map(|it| it.failed.as_deref()) {
         *ways.entry(why).or_default() += 1;
     }
-    println!("{} requests failed in all", ways.values().sum::<usize>());
+    println!("{} requests failed in total", ways.values().sum::<usize>());
     ways.iter().take(10).for_each(|(why, count)| println!("  {count} x {why}"));
 }
 
 // === load follows weight ===
 
-/// Workers that ask, and bytes of a value.
+/// The number of concurrent workers.
 const AT_ONCE: usize = 32;
 const SMALL_BYTES: usize = 128;
 
-/// How a client finds the node that it asks.
+/// The strategy by which a client chooses a node for each request.
 #[derive(Clone, Copy)]
 enum Way {
-    /// The first of its list that answers, as `proto::client` and kvctl do: all have one list.
+    /// The first reachable node of a shared endpoint list, as `proto::client` and kvctl choose it.
     First,
-    /// Every node in turn, as behind a balancer that knows nothing of weights.
+    /// Round robin, as behind a load balancer that ignores weights.
     InTurn,
-    /// The first replica of the key, by the layout.
+    /// The key's first replica according to the layout.
     Replica,
 }
 
 const WAYS: [(&str, Way); 3] = [
-    ("first of the list", Way::First),
-    ("each in turn", Way::InTurn),
+    ("first endpoint", Way::First),
+    ("round robin", Way::InTurn),
     ("key's first replica", Way::Replica),
 ];
 
 fn weight() {
-    println!("of 5 nodes, in one zone:");
+    println!("5 nodes in one zone:");
     let changes = |weights: &[u32]| {
         let one = |(at, weight): (usize, &u32)| reweight(&format!("n{}", at + 1), *weight);
         weights.iter().enumerate().map(one).collect()
     };
     follow(&[1, 2, 4, 1, 2], changes);
-    println!("\nof 12 nodes, in three zones, a copy in each:");
+    println!("\n12 nodes in three zones, one replica per zone:");
     let changes = |weights: &[u32]| {
         let zone = |at: usize| ["a", "b", "c"][at / 4];
         let one = |(at, weight): (usize, &u32)| place(&format!("n{}", at + 1), zone(at), *weight);
@@ -499,11 +506,11 @@ fn weight() {
     };
     follow(&[1, 2, 4].repeat(4), changes);
     println!(
-        "\nA get is coordinated by the node that is asked, a put by that node if it holds the key, or\n\
-         else by the quickest of those that do (of equals by the first in the key's own turn). Which\n\
-         copies a get reads goes by how quickly their nodes lately answered the one that was asked. So\n\
-         weights govern what nodes hold and write; what they coordinate and read is governed by whom\n\
-         clients ask, too. A client that is given one list asks its first node that answers."
+        "\nA get is coordinated by the node that receives it. A put is coordinated by that node if it is a\n\
+         replica of the key, and otherwise by the fastest replica (ties go by the key's preference order).\n\
+         A get reads from the replicas with the lowest recent latency to its coordinator. Weights therefore\n\
+         determine what nodes store and write, while coordination and reads also depend on client routing.\n\
+         A client with an endpoint list uses the first node that responds."
     );
 }
 
@@ -524,7 +531,7 @@ fn follow(weights: &[u32], changes: impl Fn(&[u32]) -> Vec<Change>) {
     let of_each: Vec<(NodeView, NodeStats)> =
         (0..names.len()).map(|at| own_view(&cluster, at)).collect();
 
-    // A column: what its figures are, and the share of each node.
+    // Each column holds every node's share of one quantity.
     let shares = |counts: &[u64]| {
         let sum = counts.iter().sum::<u64>() as f64;
         counts.iter().map(|count| *count as f64 / sum).collect::<Vec<f64>>()
@@ -539,13 +546,13 @@ fn follow(weights: &[u32], changes: impl Fn(&[u32]) -> Vec<Change>) {
     }
     let head = |of: [&str; 3]| format!("  | {:^31}", of.concat());
     print!("{:<24}{:>31}", "share of each node, %", "");
-    WAYS.iter().for_each(|(name, _)| print!("{}", head(["asked: ", name, ""])));
+    WAYS.iter().for_each(|(name, _)| print!("{}", head(["routing: ", name, ""])));
     print!(
         "\n{:<6}{:>6}{:>11}{:>8}{:>8}{:>9}       ",
         "", "weight", "of weights", "fair", "copies", "records"
     );
     WAYS.iter().for_each(|_| {
-        print!("  | {:>7}{:>8}{:>8}{:>8}", "asked", "coord.", "reads", "writes");
+        print!("  | {:>7}{:>8}{:>8}{:>8}", "recv.", "coord.", "reads", "writes");
     });
     println!();
     let line = |name: &str, weight: &str, cells: &[String]| {
@@ -570,21 +577,25 @@ fn follow(weights: &[u32], changes: impl Fn(&[u32]) -> Vec<Change>) {
     line("off", "", &columns.iter().map(off).collect::<Vec<_>>());
     let least = fair.iter().copied().fold(f64::MAX, f64::min);
     println!(
-        "off: furthest from fair, % of the fair share. Chance alone puts the lightest node {:.1} % off in \
-         {} coordinated puts, {:.1} % in as many keys' writes (two standard deviations)",
+        "off: largest deviation from the fair share, in % of that share. Random variation alone \
+         puts the lightest node {:.1} % off in {} coordinated puts, and {:.1} % off in the \
+         writes of as many keys (two standard deviations)",
         200.0 * ((1.0 - least) / least / (ops / 2) as f64).sqrt(),
         ops / 2,
         200.0 * ((1.0 - least * 3.0) / (least * 3.0) / (ops / 2) as f64).sqrt(),
     );
 }
 
-/// How often each node had a part in requests, by position.
+/// Per-node counts of involvement in requests, by node index.
 struct Tally {
-    /// What it counts itself, which kvtop shows: client requests that came to it.
+    /// The client requests that each node received, according to its own counters, which kvtop
+    /// shows.
     asked: Vec<u64>,
-    /// Puts that it named and sent to the others; a get is coordinated by the node that is asked.
+    /// The puts that each node coordinated. A get is always coordinated by the node that receives
+    /// it.
     coordinated: Vec<u64>,
-    /// Copies it read for gets, and wrote for puts.
+    /// The replica reads that each node served for gets. `writes` counts its replica writes for
+    /// puts.
     reads: Vec<u64>,
     writes: Vec<u64>,
 }
@@ -595,7 +606,7 @@ impl Tally {
     }
 }
 
-/// Puts so many new keys and gets each of them.
+/// Writes `count` new keys, reads each of them, and returns the per-node counts.
 fn ask(
     cluster: &Cluster,
     clients: &[Client],
@@ -653,11 +664,11 @@ fn ask(
         });
     }
     tally.asked = asked().zip(before).map(|(now, before)| now - before).collect();
-    assert_eq!(tally.asked.iter().sum::<u64>(), 2 * count, "nobody else asks");
+    assert_eq!(tally.asked.iter().sum::<u64>(), 2 * count, "the benchmark must be the only client");
     tally
 }
 
-/// Who coordinated it, and what became of it at each replica.
+/// Sends one request, and returns its coordinator and the result at each replica.
 async fn send(client: &Client, kind: Kind, key: Bytes) -> (String, Vec<ReplicaAnswer>) {
     let (mut kv, explain, timeout_ms) = (client.kv(), true, 30_000);
     match kind {
@@ -676,7 +687,7 @@ async fn send(client: &Client, kind: Kind, key: Bytes) -> (String, Vec<ReplicaAn
     }
 }
 
-/// The replica whose turn it is: the partition's row, turned by the token.
+/// Returns a key's first replica: the partition's replica list, rotated by the token.
 fn first_replica<'a>(layout: &'a LayoutView, key: &[u8]) -> &'a str {
     let token = Token::of(key);
     let table = layout.tables.iter().find(|table| table.n == 3).unwrap();

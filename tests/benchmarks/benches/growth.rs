@@ -1,10 +1,12 @@
-//! What a put and a get cost as data grows: three nodes, N=3 R=2 W=2, 1 KiB values, 64 requests at once.
+//! Measures the cost of puts and gets as the data set grows: three nodes, N=3 R=2 W=2, 1 KiB
+//! values, 64 concurrent requests.
 //!
 //! `cargo build --release --workspace && cargo bench -p benchmarks --bench growth`
 //!
-//! `KVD_BENCH_KEYS` says around how many keys it is measured (1,000,000 unless it says). A second cluster with a
-//! tenth of them takes turns with the first: what holds on a shared machine are the ratios of the two.
-//! `KVD_BENCH_REST_MINUTES` says how long the room on disk is watched after the last put (0).
+//! `KVD_BENCH_KEYS` sets the approximate number of keys (default 1,000,000). Measurements alternate
+//! with a second cluster that has a tenth as many keys, because only the ratio between the two is
+//! reliable on a shared machine. `KVD_BENCH_REST_MINUTES` sets how long disk usage is monitored
+//! after the last put (default 0).
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 pub mod measure;
@@ -24,28 +26,29 @@ use tests::rng::Rng;
 const AT_ONCE: u64 = 64;
 const VALUE_BYTES: usize = 1024;
 
-/// A put that is held up is measured, not given up.
+/// A long timeout, so that a delayed put is measured instead of failing.
 const TIMEOUT_MS: u32 = 60_000;
 
-/// Gets of a line.
+/// The number of gets per table row.
 const GETS: u64 = 200_000;
 
 const TURNS: u64 = 20;
 
 #[derive(Clone, Copy)]
 enum Op {
-    /// Of a new key.
+    /// A put of a new key.
     Put,
-    /// Of a key that is there, by who saw the value before.
+    /// A put of an existing key, with the context of its previous value.
     Overwrite,
-    /// Of one of the first so many keys.
+    /// A get of a random key among the given number of first keys.
     Get(u64),
 }
 
-/// The keys there are, and what was last seen of each.
+/// The number of existing keys, and the latest context of each.
 struct Keys {
     there: AtomicU64,
-    /// Each client of each turn has its own: else a turn would ask for what the last left in the caches.
+    /// The next RNG seed. Every client in every round gets its own, or a round would read the keys
+    /// that the previous one left in the caches.
     seeds: AtomicU64,
     contexts: Vec<std::sync::Mutex<Bytes>>,
 }
@@ -56,21 +59,21 @@ struct Bench {
 }
 
 impl Bench {
-    /// A cluster that is to have up to so many keys.
+    /// Starts a cluster for up to `keys` keys.
     fn start(keys: u64) -> Self {
         let cluster = Cluster::start_with(3, |node| {
             own_address(node);
-            node.cache_mib = 256; // as it is unless set
+            node.cache_mib = 256; // the default
         });
         let contexts = (0..keys).map(|_| std::sync::Mutex::default()).collect();
         let keys = Arc::new(Keys { there: 0.into(), seeds: 1.into(), contexts });
         Self { cluster, keys }
     }
 
-    /// Asks `count` times.
+    /// Runs one round of `count` requests.
     fn turn(&self, line: &mut Line<'_>, (op, count): (Op, u64)) {
         let left = Arc::new(AtomicU64::new(count));
-        // Each time: clients that are left waiting answer no pings.
+        // Reconnect for every round, because idle clients do not respond to pings.
         let clients = [0, 1, 2].map(|at| self.cluster.client(at));
         let worker = |at: u64| {
             let client = clients[at as usize % clients.len()].clone();
@@ -81,14 +84,15 @@ impl Bench {
         line.turn(count, || self.cluster.block_on(all).unwrap().concat());
     }
 
-    /// The same without a pause; prints a line.
+    /// Runs all requests in a single round, and prints one table row.
     fn run(&self, what: &str, asked: (Op, u64)) {
         let mut line = Line::begin(&self.cluster);
         self.turn(&mut line, asked);
         line.print(what);
     }
 
-    /// What the disks hold for each byte of values, in files whose names begin so.
+    /// Returns the disk bytes used per byte of values, counting files whose names start with
+    /// `kind`.
     fn room(&self, kind: &str) -> f64 {
         let stores = self.cluster.nodes.iter().map(|node| node.data_dir.join("store"));
         let files = stores.flat_map(|store| std::fs::read_dir(store).unwrap().flatten());
@@ -100,16 +104,19 @@ impl Bench {
     fn print_room(&self) {
         let [log, spare, database] = ["log", "spare", "shard"].map(|kind| self.room(kind));
         let all = log + spare + database;
-        println!("    room {all:.2}: log {log:.2}, spare {spare:.2}, database {database:.2}");
+        println!("    space amplification {all:.2}: log {log:.2}, spare {spare:.2}, database \
+             {database:.2}");
     }
 }
 
-/// Has the cluster with few keys and that with many asked in turns, and prints both and their ratio.
+/// Alternates rounds between the small and the large cluster, and prints both results and their
+/// ratio.
 fn compare(what: &str, both: [(&Bench, Op, u64); 2]) {
     let mut lines = Line::begin_both(both.map(|(bench, ..)| &bench.cluster));
     for _ in 0..TURNS {
         for ((bench, op, count), line) in both.into_iter().zip(&mut lines) {
-            // Each time: some systems take back pages all the while. A put reads no values.
+            // Warm the page cache for every round, because some systems evict pages continuously. A
+            // put reads no values.
             warm(&bench.cluster, if let Op::Get(_) = op { "" } else { "shard" });
             bench.turn(line, (op, count / TURNS));
         }
@@ -176,11 +183,11 @@ fn main() {
     node.kill();
     let started = Instant::now();
     node.start();
-    println!("killed under load, a node serves again after {} ms", started.elapsed().as_millis());
+    println!("a node killed under load serves requests again after {} ms", started.elapsed().as_millis());
     let minutes = number_from_env("KVD_BENCH_REST_MINUTES", 0);
     for minute in 1..=minutes {
         std::thread::sleep(Duration::from_secs(60));
-        print!("after {minute} min at rest:");
+        print!("after {minute} min idle:");
         many.print_room();
     }
     println!("\n{}", machine());

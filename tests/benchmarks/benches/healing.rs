@@ -1,9 +1,9 @@
-//! What healing takes, and what clients notice of it: three real nodes, N=3 R=2 W=2.
+//! Measures the cost of recovery and its effect on clients, on three real nodes at N=3 R=2 W=2.
 //!
 //! `cargo build --release --workspace && cargo bench -p benchmarks --bench healing [-- SECTION]`
 //!
-//! Sections: `pause`, `overload`, `hints`, `converge`, `compare`. Rates and latencies are of this run on this
-//! machine; compare those of one run with each other.
+//! The sections are `pause`, `overload`, `hints`, `converge` and `compare`. Throughput and latency
+//! are specific to the run and the machine. Compare figures only within one run.
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 pub mod measure;
@@ -22,11 +22,12 @@ use tests::random_bytes;
 
 const WINDOW: Duration = Duration::from_secs(10);
 
-/// Workers of the load that notices, and how often each does something: 2,000 operations a second.
+/// The number of workers in the latency probe. At one request per `REQUEST_INTERVAL` each, they
+/// send 2,000 per second.
 const WORKERS: usize = 16;
 const EVERY: Duration = Duration::from_millis(8);
 
-/// Nothing is compared by itself: the benchmark says when.
+/// Starts a cluster without periodic anti-entropy, so that the benchmark controls when it runs.
 fn start() -> Cluster {
     Cluster::start_with(3, |node| node.env = vec![("KVD_REPAIR_EVERY", "off".into())])
 }
@@ -48,7 +49,7 @@ fn main() {
     }
 }
 
-// === a replica stands still ===
+// === a paused replica ===
 
 fn pause() {
     let cluster = start();
@@ -59,28 +60,29 @@ fn pause() {
     cluster.nodes[1].signal(Signal::STOP);
     let paused = notice(&clients, 10_000, Instant::now);
     cluster.nodes[1].signal(Signal::CONT);
-    paused.print("one stands still");
-    println!("p99 {:.1} times that with all up", paused.p99() / healthy.p99());
-    notice(&clients, 10_000, Instant::now).print("it goes on");
+    paused.print("one paused");
+    println!("p99 is {:.1} times that with all nodes up", paused.p99() / healthy.p99());
+    notice(&clients, 10_000, Instant::now).print("after resuming");
 }
 
-// === far more than the cluster can do ===
+// === overload ===
 
-/// So many requests at once are what it does best; so many more are far too many: those that are
-/// refused are asked again at once.
+/// The concurrency at which throughput peaks. `OVERLOAD_CONCURRENCY` is far beyond it, and rejected
+/// requests are retried immediately.
 const ENOUGH: usize = 64;
 const TOO_MANY: usize = 12_000;
 
 fn overload() {
     const STEADY: Duration = Duration::from_secs(30);
     let cluster = start();
-    // Its second half: a cluster that has just begun has no checkpoints to make.
+    // Use only the second half of the run, because a new cluster has no checkpoints to write yet.
     let before = rush(&cluster, ENOUGH, STEADY * 2, 0);
     let usual = mean(&before.by_second[30..60]);
-    println!("{ENOUGH} at once: {usual:.0} answered a second");
+    println!("concurrency {ENOUGH}: {usual:.0} successful requests per second");
     let during = rush(&cluster, TOO_MANY, Duration::from_secs(60), 1);
     println!(
-        "{TOO_MANY} at once for 60 s: {:.0} % of that, {:.0} a second refused as overload, {:.0} failed otherwise",
+        "concurrency {TOO_MANY} for 60 s: {:.0} % of that, {:.0} per second rejected as \
+         overloaded, {:.0} per second failed otherwise",
         mean(&during.by_second[..60]) / usual * 100.0,
         during.refused as f64 / 60.0,
         during.failed as f64 / 60.0,
@@ -98,13 +100,13 @@ fn mean(counts: &[u64]) -> f64 {
 
 #[derive(Default)]
 struct Rush {
-    /// Answered, in each second.
+    /// The number of successful requests in each second.
     by_second: Vec<u64>,
     refused: u64,
     failed: u64,
 }
 
-/// Half gets, half puts, of so many workers that never rest.
+/// Runs a closed loop of half gets and half puts with the given number of workers.
 fn rush(cluster: &Cluster, workers: usize, time: Duration, run: u64) -> Rush {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     let runtime = builder.worker_threads(1).enable_all().build().unwrap();
@@ -114,7 +116,7 @@ fn rush(cluster: &Cluster, workers: usize, time: Duration, run: u64) -> Rush {
     let seconds = sum.by_second.len();
     runtime.block_on(async {
         let mut clients = Vec::new();
-        // No connection has room for more than some thousand requests.
+        // One connection can carry only about a thousand concurrent requests.
         for at in 0..workers.div_ceil(1000).max(3) {
             let address = [addresses[at % addresses.len()].clone()];
             clients.push(Client::connect(&address, Duration::from_secs(10)).await.unwrap());
@@ -177,12 +179,12 @@ fn hints() {
     until(|| kept(&cluster, &clients[0]) == 0);
     let took = started.elapsed().as_secs_f64();
     println!(
-        "{KEYS} hints of 1 KiB handed over in {took:.1} s: {:.0} a second",
+        "{KEYS} hints of 1 KiB delivered in {took:.1} s: {:.0} per second",
         KEYS as f64 / took
     );
 }
 
-// === a replica lacks what no hint was kept for ===
+// === repairing writes that have no hints ===
 
 fn converge() {
     const KEYS: u64 = 100_000;
@@ -199,14 +201,14 @@ fn converge() {
             Instant::now()
         });
         let took = (busy.ended - started).as_secs_f64();
-        println!("{missing} of {KEYS} keys missing on one: all pairs equal after {took:.1} s");
-        healthy.print("before it");
-        busy.print("meanwhile");
-        println!("p99 {:.1} times that before", busy.p99() / healthy.p99());
+        println!("{missing} of {KEYS} keys missing on one node: all pairs in sync after {took:.1} s");
+        healthy.print("before repair");
+        busy.print("during repair");
+        println!("p99 is {:.1} times that before the repair", busy.p99() / healthy.p99());
     }
 }
 
-// === what a comparison costs ===
+// === the cost of an anti-entropy round ===
 
 fn compare() {
     const KEYS: u64 = 1_000_000;
@@ -216,7 +218,7 @@ fn compare() {
     println!("differing of {KEYS}   round n1~n3 s   CPU of all nodes s   repaired");
     for (from, differing) in [(KEYS, 0), (KEYS, 10), (2 * KEYS, 10_000)] {
         lose(&mut cluster, &clients, from..from + differing, 64);
-        // One round before, so that no checkpoint of the load is left to be made.
+        // Run one round first, so that no checkpoint from the load is still pending.
         if differing == 0 {
             a_round(&cluster, &clients[0]);
         }
@@ -231,7 +233,7 @@ fn compare() {
     }
 }
 
-/// Has n1 compare with its peers; returns the round with n3.
+/// Starts anti-entropy on n1, and returns the result of its round with n3.
 fn a_round(cluster: &Cluster, client: &Client) -> PairView {
     let pair = || pairs(cluster, client).into_iter().find(|(n, p)| n == "n1" && p.peer == "n3");
     let before = pair().unwrap().1.rounds;
@@ -242,9 +244,9 @@ fn a_round(cluster: &Cluster, client: &Client) -> PairView {
     round
 }
 
-// === what the sections share ===
+// === shared helpers ===
 
-/// Writes keys while n3 is away, and drops what is kept of them for it.
+/// Writes keys while n3 is down, and drops their hints.
 fn lose(cluster: &mut Cluster, clients: &[Client], keys: std::ops::Range<u64>, bytes: usize) {
     cluster.nodes[2].kill();
     wait_for_state(cluster, &clients[0], NodeState::Down);
@@ -260,7 +262,7 @@ fn lose(cluster: &mut Cluster, clients: &[Client], keys: std::ops::Range<u64>, b
     wait_for_state(cluster, &clients[1], NodeState::Up);
 }
 
-/// Keys kept for n3, by n1 and n2.
+/// Returns the number of hints that n1 and n2 store for n3.
 fn kept(cluster: &Cluster, client: &Client) -> u64 {
     let ask = HintsRequest { action: HintAction::List.into(), ..Default::default() };
     let reply = cluster.block_on(async { client.admin().hints(ask).await }).unwrap().into_inner();
@@ -290,7 +292,7 @@ fn pairs(cluster: &Cluster, client: &Client) -> Vec<(String, PairView)> {
     reply.nodes.into_iter().flat_map(of).collect()
 }
 
-/// Whether every pair has found all equal in a round that began after `since`.
+/// Returns whether every pair was found in sync by a round that began after `since`.
 fn all_matched(cluster: &Cluster, client: &Client, since: Instant) -> bool {
     let since = std::time::SystemTime::now() - since.elapsed();
     let since = since.duration_since(std::time::UNIX_EPOCH).unwrap().as_millis() as u64;
@@ -301,7 +303,7 @@ fn all_matched(cluster: &Cluster, client: &Client, since: Instant) -> bool {
 fn until(mut is_so: impl FnMut() -> bool) {
     let give_up = Instant::now() + Duration::from_secs(300);
     while !is_so() {
-        assert!(Instant::now() < give_up, "waited in vain");
+        assert!(Instant::now() < give_up, "timed out waiting for the condition");
         std::thread::sleep(Duration::from_millis(50));
     }
 }
@@ -310,7 +312,7 @@ fn cpu_us_of(cluster: &Cluster) -> u64 {
     cluster.nodes.iter().map(|node| cpu_us(node.pid())).sum()
 }
 
-/// What clients saw for a while.
+/// The client latencies and failures during one period.
 struct Noticed {
     ended: Instant,
     latencies_us: Vec<u64>,
@@ -339,8 +341,9 @@ impl Noticed {
     }
 }
 
-/// Half gets of `keys` keys, half puts of new ones, 2,000 a second, for [`WINDOW`] and as long as `meanwhile`
-/// takes.
+/// Measures client latency at 2,000 requests per second, for [`WINDOW`] or until `meanwhile`
+/// returns, whichever is later. Half of the requests are gets of `keys` existing keys, and half are
+/// puts of new keys.
 fn notice(clients: &[Client], keys: u64, meanwhile: impl FnOnce() -> Instant) -> Noticed {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     let runtime = builder.worker_threads(1).enable_all().build().unwrap();

@@ -1,11 +1,16 @@
-//! How fair the planner is, how much it moves and what it costs: `cargo bench -p benchmarks --bench plan`.
+//! Measures the planner's balance, data movement and running time: `cargo bench -p benchmarks
+//! --bench plan`.
 //!
-//! Arguments are numbers of nodes (12 50 200 1000 10000 if none is given). One line for each kind of
-//! change, each from the table planned first, and one for twenty changes in a row:
-//! `max` and `min`: load over fair share of the fullest and the emptiest node. `moved/LB`: replicas
-//! on nodes that did not hold them, over the sum of max(0, fair share after - fair share before):
-//! what a plan without rounding has to move. `ms`: planning, median. `table` and `delta`: bytes of the table as u16, and
-//! of its changes as varint(gap), varint(slot) each.
+//! The arguments are cluster sizes (default 12 50 200 1000 10000). There is one row for each kind
+//! of change, applied to the initial table, and one for twenty consecutive changes. The columns
+//! are:
+//!
+//! - `max` and `min`: load divided by fair share, for the fullest and the emptiest node.
+//! - `moved/LB`: replicas placed on nodes that did not have them, divided by the lower bound for a
+//!   plan without rounding, which is the sum of max(0, fair share after - fair share before).
+//! - `ms`: the median planning time.
+//! - `table` and `delta`: the size in bytes of the table as u16 slots, and of its changes as
+//!   varint(gap), varint(slot) pairs.
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 use kvd_core::id::Uid;
@@ -15,12 +20,12 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 const N: u8 = 3;
-/// As many zones as there are.
+/// The zone spread, which is large enough to use every zone.
 const SPREAD: u8 = 7;
 
 fn main() {
     let args = std::env::args().skip(1).filter(|arg| !arg.starts_with('-'));
-    let mut sizes: Vec<usize> = args.map(|arg| arg.parse().expect("a number of nodes")).collect();
+    let mut sizes: Vec<usize> = args.map(|arg| arg.parse().expect("each argument must be a number of nodes")).collect();
     if sizes.is_empty() {
         sizes = vec![12, 50, 200, 1_000, 10_000];
     }
@@ -49,7 +54,7 @@ fn main() {
     }
 }
 
-/// Plans a cluster from nothing, then each change of it, then a history.
+/// Plans a new cluster, then each kind of change to it, and then a sequence of changes.
 fn measure(nodes: usize, zones: usize, heaviest: u32) {
     let bits = bits_wanted(nodes, N, 8);
     let members = sorted((0..nodes).map(|i| member(i, zones, heaviest)).collect());
@@ -75,8 +80,8 @@ fn measure(nodes: usize, zones: usize, heaviest: u32) {
     history(&label, first, &members, bits, |i| member(i, zones, heaviest));
 }
 
-/// Twenty changes one after the other, two joins for each node that leaves and each that changes
-/// its weight, and prints what they moved together, the worst ratio of a step, and the extremes.
+/// Plans twenty consecutive changes, with two joins for every removal and reweighting. Prints their
+/// total movement, the worst ratio of any step, and the load extremes.
 fn history(
     label: &str,
     mut table: Table,
@@ -103,7 +108,7 @@ fn history(
     println!("{label}  worst step moved/LB {worst:.3}");
 }
 
-/// Measures one plan and prints its line.
+/// Measures one plan and prints its table row.
 fn line(
     label: &str,
     name: &str,
@@ -116,13 +121,13 @@ fn line(
     table
 }
 
-/// What one plan, or several, cost.
+/// The cost of one plan, or the total of several.
 struct Line {
     max: f64,
     min: f64,
     moved: usize,
     must: f64,
-    /// Milliseconds of each run.
+    /// The duration of each run, in milliseconds.
     times: Vec<f64>,
     table_bytes: usize,
     delta_bytes: usize,
@@ -198,7 +203,7 @@ fn member(i: usize, zones: usize, heaviest: u32) -> Member {
         name: format!("n{i}"),
         address: format!("10.0.{}.{}:7400", i / 250, i % 250),
         zone: format!("z{}", i % zones),
-        // The uid's own bits are as good as chance.
+        // Derive a pseudo-random weight from the index.
         weight: 1 + ((i as u64 + 7).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 33) as u32 % heaviest,
     }
 }
@@ -208,7 +213,7 @@ fn sorted(mut members: Vec<Member>) -> Vec<Member> {
     members
 }
 
-/// Fair shares in replicas.
+/// Returns each member's fair share, in replicas.
 fn fair(members: &[Member], bits: u32) -> Vec<f64> {
     let fair = fair_shares(members, N, bits, SPREAD).unwrap();
     fair.iter().map(|share| share.num as f64 / share.den as f64).collect()
@@ -234,7 +239,7 @@ fn moved(before: Option<&Table>, after: &Table) -> usize {
     pairs.map(|(old, new)| new.iter().filter(|slot| !old.contains(slot)).count()).sum()
 }
 
-/// The places that changed, as a layout could ship them.
+/// Encodes the changed slots compactly, as a layout could transmit them.
 fn delta(before: Option<&Table>, after: &Table) -> Vec<u8> {
     let mut out = Vec::new();
     let mut gap = 0;
@@ -252,7 +257,7 @@ fn delta(before: Option<&Table>, after: &Table) -> Vec<u8> {
     out
 }
 
-/// Seven bits a byte, the lowest first, the top bit set on all but the last (LEB128).
+/// Appends an unsigned LEB128 integer.
 fn varint(mut value: u64, out: &mut Vec<u8>) {
     while value >= 0x80 {
         out.push(value as u8 | 0x80);

@@ -1,5 +1,5 @@
-//! What it costs that one value is right: a linearizable keyspace beside a strict one, three nodes, values of
-//! 1 KiB, 64 requests at once, and one client alone.
+//! Measures the cost of linearizability by comparing a linearizable keyspace with a strict one:
+//! three nodes and 1 KiB values, with 64 concurrent requests and with a single client.
 //!
 //! `cargo build --release --workspace && cargo bench -p benchmarks --bench registers`
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
@@ -18,14 +18,14 @@ use tests::random_bytes;
 
 const AT_ONCE: usize = 64;
 
-/// Requests of the client that is alone.
+/// The number of requests in the single-client measurement.
 const ALONE: usize = 1000;
 
 #[derive(Clone, Copy, PartialEq)]
 enum What {
-    /// Over the value that was read.
+    /// A put with the context of the previous value.
     Put,
-    /// The same, only if nothing has changed since.
+    /// A put that is conditional on the value being unchanged.
     PutIfUnchanged,
     Get,
     Add,
@@ -35,7 +35,7 @@ struct Bench {
     cluster: Cluster,
     client: Client,
     value: Bytes,
-    /// Of each key, what was seen last.
+    /// The latest context of each key.
     contexts: Vec<Mutex<Bytes>>,
 }
 
@@ -69,7 +69,7 @@ impl Bench {
         }
     }
 
-    /// Prints a line; gives requests a second and processor time of a request.
+    /// Prints one table row, and returns the requests per second and the CPU time per request.
     fn measure(&self, keyspace: &str, what: What, beside: Option<(f64, f64)>) -> (f64, f64) {
         let keys = self.contexts.len();
         let (before, started) = (Used::by(&self.cluster), Instant::now());
@@ -106,7 +106,7 @@ fn main() {
     println!("{}\n", machine());
     println!(
         "{:<13} {:<17} {:>8} {:>10} {:>8} {:>9}",
-        "", "", "a second", "server us", "beside", "alone ms"
+        "", "", "ops/s", "server us", "ratio", "serial ms"
     );
     let cluster = Cluster::start(3);
     for mode in ["strict", "linearizable"] {
@@ -115,7 +115,7 @@ fn main() {
     let (client, value) = (cluster.client(0), random_bytes(1024).into());
     let contexts = (0..keys).map(|_| Mutex::default()).collect();
     let bench = Bench { cluster, client, value, contexts };
-    // The first puts make the keys, and are not measured.
+    // The first puts create the keys and are not measured.
     let mut beside = [None, None];
     for keyspace in ["strict", "linearizable"] {
         bench.forget();

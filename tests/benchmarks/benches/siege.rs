@@ -1,12 +1,12 @@
-//! What clients who behave notice of attackers: three nodes, a steady load, half of it over HTTP, and
-//! each kind of attack by itself, then all at once.
+//! Measures the effect of abusive traffic on normal clients. Three nodes serve a steady load, half
+//! of it over HTTP, under each kind of attack separately and then under all of them together.
 //!
 //! `cargo build --release --workspace && cargo bench -p benchmarks --bench siege`
 //!
-//! Attackers have what nodes and clients leave of the processors: as from elsewhere, they take time from
-//! the nodes by what they send and not by what they compute. With `KVD_BENCH_APART=1` nodes have one core
-//! and the rest is on the others; where that core is full all queue for it. Ratios within one run are
-//! what counts.
+//! Attackers run at the lowest priority so that, like remote attackers, they slow the nodes through
+//! their traffic and not their own CPU usage. With `KVD_BENCH_APART=1`, the nodes are pinned to one
+//! core and everything else to the others, so all nodes queue for that core when it is saturated.
+//! Compare figures only within one run.
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 pub mod measure;
@@ -18,7 +18,7 @@ use tests::load::{Load, Options, Summary};
 use tests::process::{Cluster, own_address};
 use tests::siege::{ATTACKS, Attack, Siege, talks};
 
-/// The nicest.
+/// The highest nice value.
 const LEAST_PRIORITY: i32 = 19;
 
 fn main() {
@@ -59,7 +59,7 @@ fn main() {
         });
         let cpu = || cluster.nodes.iter().map(|node| cpu_us(node.pid())).sum::<u64>();
         let (of_nodes, of_all) = (cpu(), cpu_us_of_all());
-        std::thread::sleep(time); // the time that is measured
+        std::thread::sleep(time); // the measurement period
         let (of_nodes, of_all) = (cpu() - of_nodes, cpu_us_of_all() - of_all);
         let connections = siege.as_ref().map_or(0, Siege::connections);
         let history = load.stop();
@@ -88,8 +88,9 @@ fn main() {
         measure(&format!("{attack:?}"), &[attack], each);
     }
     measure("none", &[], each);
-    measure("all at once", &ATTACKS, all);
+    measure("all combined", &ATTACKS, all);
     measure("none", &[], each);
     let downs: usize = cluster.nodes.iter().map(|node| node.log().matches(" down: ").count()).sum();
-    println!("ms; cores used by nodes and by all; nodes were thought down {downs} times");
+    println!("latencies in ms; cores used by the nodes and by the machine; nodes were reported down \
+         {downs} times");
 }

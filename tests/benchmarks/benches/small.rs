@@ -1,10 +1,11 @@
-//! Many small records on one node: what ten times as many cost. Values of 100 bytes, put in batches, read one by
-//! one.
+//! Measures how cost changes with ten times as many small records on one node. Values are 100
+//! bytes, written in batches and read individually.
 //!
 //! `cargo build --release --workspace && cargo bench -p benchmarks --bench small`
 //!
-//! `KVD_BENCH_KEYS` says among how many it is measured (10,000,000 unless it says). A second node with a tenth of
-//! them takes turns with the first: what holds on a shared machine are the ratios of the two.
+//! `KVD_BENCH_KEYS` sets the number of keys (default 10,000,000). Measurements alternate with a
+//! second node that has a tenth as many keys, because only the ratio between the two is reliable on
+//! a shared machine.
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 pub mod measure;
@@ -36,16 +37,17 @@ async fn put(client: &Client, keys: Range<u64>, value: &Bytes) {
     assert!(outcomes.iter().all(is_stored));
 }
 
-/// A node that is to have so many `keys`.
+/// A single node and its target number of keys.
 struct Bench {
     cluster: Cluster,
     keys: u64,
 }
 
 impl Bench {
-    /// Starts it, and puts two thirds of its keys. The last third is what is compared.
+    /// Starts the node and writes two thirds of its keys. The last third is used for the
+    /// comparison.
     fn start(keys: u64) -> Self {
-        let cluster = Cluster::start_with(1, |node| node.cache_mib = 256); // as it is unless set
+        let cluster = Cluster::start_with(1, |node| node.cache_mib = 256); // the default
         let bench = Self { cluster, keys };
         let mut line = Line::begin(&bench.cluster);
         bench.put(&mut line, 0..bench.keys_before(0));
@@ -58,7 +60,7 @@ impl Bench {
     }
 
     fn put(&self, line: &mut Line<'_>, Range { start, end }: Range<u64>) {
-        let client = &self.cluster.client(0); // one that is left waiting answers no pings
+        let client = &self.cluster.client(0); // reconnect, because an idle client does not respond to pings
         let value = &Bytes::from(random_bytes(VALUE_BYTES));
         let batches = stream::iter((start..end).step_by(TOGETHER as usize)).map(|at| async move {
             let started = Instant::now();
@@ -83,12 +85,12 @@ impl Bench {
     }
 }
 
-/// Has the node with few keys and that with many take turns, and prints both and their ratio.
+/// Alternates rounds between the small and the large node, and prints both results and their ratio.
 fn compare(what: &str, both: [&Bench; 2], take: impl Fn(&Bench, &mut Line<'_>, u64)) {
     let mut lines = Line::begin_both(both.map(|bench| &bench.cluster));
     for turn in 0..TURNS {
         for (bench, line) in both.iter().zip(&mut lines) {
-            warm(&bench.cluster, ""); // each time: some systems take back pages all the while
+            warm(&bench.cluster, ""); // every round, because some systems evict pages continuously
             take(bench, line, turn);
         }
     }
@@ -103,9 +105,10 @@ fn main() {
         bench.put(line, bench.keys_before(turn)..bench.keys_before(turn + 1));
     });
     compare("get", [&few, &many], Bench::get);
-    // Between turns a node catches up: what rate it sustains, and how long a put may wait, shows only here.
+    // A node catches up between rounds, so only this uninterrupted run shows its sustained rate and
+    // worst put latency.
     let mut line = Line::begin(&many.cluster);
     many.put(&mut line, all..all + all / 2);
-    line.print("put, half as many again");
+    line.print("put, 50% more keys");
     println!("\n{}", machine());
 }

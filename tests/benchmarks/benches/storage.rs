@@ -1,12 +1,17 @@
-//! The store beside redb as its own log and fjall: `cargo bench -p benchmarks --bench storage`.
+//! Compares kvd's store with plain redb (without a separate WAL) and with fjall: `cargo bench -p
+//! benchmarks --bench storage`.
 //!
-//! Durable groups of random 1 KiB puts over a set larger than the caches, then point reads. Every
-//! engine does what a replica must: read the key's object, merge, write. The machine is shared:
-//! compare the lines of one run, not runs. Each line is of a new store, so that none pays for what the one before left.
-//! `KVD_BENCH_SECONDS` says how long it takes (3), `KVD_BENCH_GROUP` that groups are of that size alone.
-//! Three seconds are a burst: it takes some thirty for collection and compactions to have their full share.
+//! The workload is durable groups of random 1 KiB puts over a data set larger than the caches,
+//! followed by point reads. Every engine does a replica's work: it reads the key's object, merges
+//! it and writes it back. On a shared machine, compare rows only within one run. Each row uses a
+//! new store, so that it does not pay for work left by the previous one.
 //!
-//! `-- growth` instead says what a new key, a get and an overwrite cost kvd's store alone as keys become more.
+//! `KVD_BENCH_SECONDS` sets the duration of each row (default 3), and `KVD_BENCH_GROUP` restricts
+//! the run to one group size. Three seconds measure a burst. Garbage collection and compaction take
+//! about thirty seconds to reach their steady-state cost.
+//!
+//! With `-- growth`, the benchmark instead measures the cost of an insert, a get and an overwrite
+//! in kvd's store as the number of keys grows.
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 use bytes::Bytes;
@@ -27,7 +32,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// As in the daemon.
+/// The same allocator as in the daemon.
 #[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
@@ -36,11 +41,11 @@ const KEYS: u64 = 200_000;
 const CACHE_BYTES: usize = 64 << 20;
 const TABLE: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("records");
 
-/// Something that makes a group of puts durable, and reads.
+/// A storage engine that supports durable group writes and point reads.
 trait Engine {
     fn put(&mut self, keys: &[u64], version: u64);
     fn get(&self, key: u64) -> bool;
-    /// Does what it has put off.
+    /// Completes any deferred work.
     fn settle(&self) {}
 }
 
@@ -48,7 +53,7 @@ fn key(i: u64) -> Key {
     Key::new(KeyspaceId::of("default"), Bytes::from(format!("user:{i:019}"))).unwrap()
 }
 
-/// The same bytes for every engine: what a replica stores for a 1 KiB value.
+/// Returns the object that a replica stores for a 1 KiB value. Every engine gets the same bytes.
 fn object(version: u64) -> Object {
     object_of(version, 1024)
 }
@@ -80,14 +85,15 @@ fn stored_key(i: u64) -> Vec<u8> {
     record::stored_key(&key(i))
 }
 
-/// The old record, its checksum proven, with the new object merged in; as a record.
+/// Decodes and verifies the old record, merges the new object into it, and returns the encoded
+/// result.
 fn merged(old: Option<Bytes>, new: &Object) -> Vec<u8> {
     let mut object = old.map_or_else(Object::default, |bytes| record::decode(&[], bytes).unwrap());
     object.merge(new);
     record::encode(&[], &object)
 }
 
-/// Bytes written to a store's log, and to its database.
+/// The bytes written to a store's WAL and to its database.
 #[derive(Debug, Default)]
 struct Written {
     log: AtomicU64,
@@ -100,7 +106,7 @@ impl Written {
     }
 }
 
-/// A disk that counts what is written where.
+/// A disk wrapper that counts the bytes written to the WAL and to the database.
 #[derive(Debug)]
 struct CountedDisk(RealDisk, Arc<Written>);
 
@@ -197,7 +203,7 @@ impl Ours {
         Self { store, written, disk, _directory: directory }
     }
 
-    /// Bytes that its database takes of the disk.
+    /// Returns the disk space that the database uses, in bytes.
     fn database_bytes(&self) -> u64 {
         let names = self.disk.list().unwrap().into_iter();
         names.filter(|it| it.starts_with("shard")).map(|it| self.disk.used(&it).unwrap()).sum()
@@ -206,14 +212,14 @@ impl Ours {
 
 impl Drop for Ours {
     fn drop(&mut self) {
-        self.store.close(); // or its threads would work on beside the next one
+        self.store.close(); // otherwise its threads would compete with the next store
     }
 }
 
 impl Engine for Ours {
     fn put(&mut self, keys: &[u64], version: u64) {
         let object = object(version);
-        // As the writes of one message between nodes are.
+        // Submit the group in one call, like the writes of one peer message.
         let objects = keys.iter().map(|it| (key(*it), object.clone())).collect();
         self.store.merge_all(objects).blocking_recv().unwrap().unwrap();
     }
@@ -324,7 +330,7 @@ fn random(state: &mut u64) -> u64 {
     *state
 }
 
-/// Waits until an engine's own threads hardly work any more, ten seconds at most.
+/// Waits up to ten seconds until the engine's background threads are nearly idle.
 fn wait_until_quiet() {
     for _ in 0..20 {
         let before = used().cpu_us;
@@ -336,10 +342,10 @@ fn wait_until_quiet() {
 }
 
 fn number_from_env(name: &str) -> Option<u64> {
-    std::env::var(name).ok().map(|it| it.parse().expect("a number"))
+    std::env::var(name).ok().map(|it| it.parse().expect("the variable must be a number"))
 }
 
-/// Has `measure` look at a new store of each engine, with all keys in it.
+/// Calls `measure` on a new, fully loaded store of each engine.
 fn with_each(names: &[&str], measure: impl Fn(&str, &mut dyn Engine)) {
     let all: Vec<u64> = (0..KEYS).collect();
     for &name in names {
@@ -369,7 +375,7 @@ fn puts(name: &str, engine: &mut dyn Engine, group: usize, run: Duration) {
     }
     let took = started.elapsed();
     engine.settle();
-    wait_until_quiet(); // counted: what a put costs later is a cost of the put
+    wait_until_quiet(); // deferred work counts toward the cost of the puts
     let after = used();
     let puts = latencies.len() * group;
     latencies.sort_unstable();
@@ -406,8 +412,8 @@ fn gets(name: &str, engine: &dyn Engine, run: Duration) {
     }
 }
 
-/// Overwrites keys, any of `all`, as often as there are; prints what the second half of it cost, and what room
-/// they take.
+/// Overwrites random keys `all` times, and prints the cost of the second half and the space
+/// amplification.
 fn overwrite(engine: &mut Ours, all: u64, length: usize) {
     const GROUP: u64 = 64;
     let mut state = 0x2545_f491_4f6c_dd1d;
@@ -424,7 +430,8 @@ fn overwrite(engine: &mut Ours, all: u64, length: usize) {
     }
     let (after, puts) = (engine.written.now(), groups / 2 * GROUP);
     println!(
-        "{length} bytes, among {all:>9} keys: overwrite {:>5.1} CPU us, {:>5} B to the log and {:>5} B to the database; room {:.2} of the values, {:.2} of it the database",
+        "{length} bytes, {all:>9} keys: overwrite {:>5.1} CPU us, {:>5} B to the log and {:>5} B \
+         to the database; space amplification {:.2}, of which the database is {:.2}",
         (used().cpu_us - before.cpu_us) as f64 / puts as f64,
         (after[0] - written[0]) / puts,
         (after[1] - written[1]) / puts,
@@ -433,7 +440,8 @@ fn overwrite(engine: &mut Ours, all: u64, length: usize) {
     );
 }
 
-/// Puts new keys in groups until there are `all`; prints what the last tenth cost, and a get.
+/// Inserts keys in groups up to several sizes. At each size, prints the cost of the last tenth of
+/// the inserts and of a get.
 fn growth(path: &Path, length: usize) {
     const GROUP: u64 = 64;
     let mut engine = Ours::open(path);
@@ -453,14 +461,15 @@ fn growth(path: &Path, length: usize) {
             slowest = slowest.max(began.elapsed());
         }
         let put = used();
-        engine.settle(); // what is put off is no cost of a get
+        engine.settle(); // deferred work must not count toward the gets
         let settled = used();
         let (mut state, gets) = (0x2545_f491_4f6c_dd1d, 200_000);
         for _ in 0..gets {
             assert!(engine.get(random(&mut state) % all));
         }
         println!(
-            "{length} bytes, among {all:>9} keys: new key {:>5.1} CPU us {:>6} B written, slowest group {:>4} ms; get {:>5.1} CPU us",
+            "{length} bytes, {all:>9} keys: new key {:>5.1} CPU us {:>6} B written, slowest \
+             group {:>4} ms; get {:>5.1} CPU us",
             (put.cpu_us - before.cpu_us) as f64 / window as f64,
             (put.written - before.written) / window,
             slowest.as_millis(),
@@ -472,7 +481,7 @@ fn growth(path: &Path, length: usize) {
 
 fn main() {
     println!("{KEYS} keys of 1 KiB, caches of {} MiB", CACHE_BYTES >> 20);
-    // `cargo bench -p benchmarks --bench storage -- kvd redb` runs these two alone.
+    // `cargo bench -p benchmarks --bench storage -- kvd redb` runs only these two engines.
     let asked: Vec<String> = std::env::args().skip(1).filter(|arg| !arg.starts_with('-')).collect();
     if asked == ["growth"] {
         for length in [1024, 100] {

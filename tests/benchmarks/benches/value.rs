@@ -1,4 +1,5 @@
-//! What compressing and restoring a value costs. Run with `cargo bench -p benchmarks --bench value`.
+//! Measures the cost of compressing and decompressing a value: `cargo bench -p benchmarks --bench
+//! value`.
 
 use bytes::Bytes;
 use divan::counter::BytesCount;
@@ -13,19 +14,19 @@ fn main() {
     for codec in [Codec::Lz4, Codec::Zstd] {
         for length in LENGTHS {
             let kept = compress(codec, &records(length)).stored().len();
-            println!("{codec:?}: {length} bytes of records become {kept}");
+            println!("{codec:?}: {length} bytes of records compress to {kept}");
         }
     }
     divan::main();
 }
 
-/// A step of a generator of numbers that look random.
+/// Advances a linear congruential generator and returns its next number.
 fn step(state: &mut u64) -> u64 {
     *state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
     *state >> 33
 }
 
-/// JSON as services keep it: names that repeat, numbers that do not.
+/// Generates typical JSON records, with repeated field names and random numbers.
 fn records(length: usize) -> Bytes {
     let (mut text, mut state) = (String::new(), 7);
     while text.len() < length {
@@ -36,7 +37,7 @@ fn records(length: usize) -> Bytes {
     text.into()
 }
 
-/// Bytes nothing compresses.
+/// Generates incompressible bytes.
 fn noise(length: usize) -> Bytes {
     let mut state = 7;
     std::iter::repeat_with(|| step(&mut state) as u8).take(length).collect()

@@ -146,7 +146,7 @@ mod tests {
         assert_eq!(within_sessions(story), [""; 0], "the reads belong to different sessions");
         assert_eq!(within_sessions(&story.replace("s3", "s2")), ["b", "a"]);
         let found = monotonic(&history(story), Across::Clients);
-        assert!(found[0].words.contains("before the get (op 2, session 2"), "{}", found[0]);
+        assert!(found[0].words.contains("earlier the get (op 2, session 2"), "{}", found[0]);
     }
 
     #[test]

@@ -1,5 +1,5 @@
-// cut DIR: the power of the file system that DIR is on goes, as far as that file system can tell.
-// What was not synced is not there after the next mount, the journal's own last part included.
+// cut DIR: simulates a power loss on the file system that contains DIR.
+// Unsynced data, including the tail of the journal, is missing after the next mount.
 #include <fcntl.h>
 #include <stdint.h>
 #include <stdio.h>

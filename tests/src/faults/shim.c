@@ -1,10 +1,10 @@
-// Loaded into one kvd before the C library (LD_PRELOAD), this makes its disk or its clock be wrong
-// as the environment says. What is not asked for passes through.
+// An LD_PRELOAD library that injects disk and clock faults into one kvd process. Environment
+// variables select the faults, and all other calls pass through unchanged.
 //
-// KVD_SHIM_TEAR=PART:N   half of the Nth write to a file whose path contains PART is made, and the
-//                        process is gone, as in a crash of the machine within a write
-// KVD_SHIM_LYING_SYNC=1  syncs answer that all is on disk, and bring nothing there
-// KVD_SHIM_CLOCK_S=N     the wall clock is N seconds ahead (or, negative, behind)
+// KVD_SHIM_TEAR=PART:N   completes only half of the Nth write to a file whose path contains PART and
+//                        kills the process, like a machine crash during a write
+// KVD_SHIM_LYING_SYNC=1  makes syncs report success without doing anything
+// KVD_SHIM_CLOCK_S=N     shifts the wall clock forward by N seconds, or back if N is negative
 #define _GNU_SOURCE
 #include <limits.h>
 #include <signal.h>
@@ -30,7 +30,7 @@ __attribute__((constructor)) static void read_environment(void) {
     if (seconds) clock_s = atol(seconds);
 }
 
-static int is_the_one(int fd) {
+static int should_tear(int fd) {
     if (!tear_at) return 0;
     char link[64], path[PATH_MAX];
     snprintf(link, sizeof link, "/proc/self/fd/%d", fd);
@@ -41,7 +41,7 @@ static int is_the_one(int fd) {
 }
 
 ssize_t pwrite64(int fd, const void *data, size_t length, off_t offset) {
-    if (is_the_one(fd)) {
+    if (should_tear(fd)) {
         syscall(SYS_pwrite64, fd, data, length / 2, offset);
         kill(getpid(), SIGKILL);
         pause();
@@ -54,7 +54,7 @@ ssize_t pwrite(int fd, const void *data, size_t length, off_t offset) {
 }
 
 ssize_t write(int fd, const void *data, size_t length) {
-    if (is_the_one(fd)) {
+    if (should_tear(fd)) {
         syscall(SYS_write, fd, data, length / 2);
         kill(getpid(), SIGKILL);
         pause();

@@ -137,7 +137,7 @@ impl Test {
 /// Runs the registered tests that the command line selects.
 ///
 /// # Panics
-/// If it is asked to run a test in this process and that test fails or does not exist.
+/// If `--in-process` names a test that fails or does not exist.
 pub fn main() -> ExitCode {
     let mut tests: Vec<&'static Test> = inventory::iter::<Test>().collect();
     let words: Vec<String> = std::env::args().collect();

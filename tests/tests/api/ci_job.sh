@@ -1,14 +1,14 @@
-# What a CI job does with a cluster, from five blank nodes to a dump that is compared. It runs under
-# `bash -e` without a terminal: the first command that does not end as it should ends the job.
+# A CI job that takes five blank nodes through a cluster's life cycle and compares dumps. It runs
+# under `bash -e` without a terminal, so the first unexpected exit code fails the job.
 # $n1 to $n5 are the nodes' addresses.
 set -euo pipefail
 
 step() { echo "--- $*" >&2; }
-fails() { # CODE COMMAND…: it has to end with that exit code
-    local wanted=$1 code=0
+fails() { # CODE COMMAND…: asserts that COMMAND exits with CODE
+    local expected=$1 code=0
     shift
     "$@" > /dev/null 2>&1 || code=$?
-    test "$code" = "$wanted" || { echo "exit $code and not $wanted: $*" >&2; return 1; }
+    test "$code" = "$expected" || { echo "exit code $code, expected $expected: $*" >&2; return 1; }
 }
 add_n4() { kvctl nodes add "n4=$n4" --zone a --yes --op-id add-4 -o json | grep '^    "op":'; }
 export KVCTL_ENDPOINTS=$n1
@@ -56,7 +56,7 @@ kvctl nodes replace n3 --with "n5=$n5" --yes > /dev/null
 kvctl nodes remove n4 --yes > /dev/null
 kvctl nodes wait n4 --for left --timeout 2m
 
-step compare with what was declared
+step compare with the declared topology
 cat > topology.toml <<END
 [[nodes]]
 name = "n1"

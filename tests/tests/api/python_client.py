@@ -1,4 +1,4 @@
-"""A client of a secured kvd cluster with nothing of ours but the contract: grpcio and proto/*.proto.
+"""A client for a TLS-enabled kvd cluster that uses only grpcio and proto/*.proto.
 
 python_client.py PROTO_DIR HOST:PORT CA CERT KEY
 """
@@ -12,8 +12,8 @@ import grpc
 from grpc_tools import protoc
 
 
-def contract(proto_dir):
-    """The modules that protoc makes of kv.proto."""
+def generate_modules(proto_dir):
+    """Compiles kv.proto and returns the generated message and service modules."""
     out = tempfile.mkdtemp()
     files = [os.path.join(proto_dir, "kv.proto")]
     args = ["protoc", f"-I{proto_dir}", f"--python_out={out}", f"--grpc_python_out={out}"]
@@ -24,26 +24,26 @@ def contract(proto_dir):
 
 def main():
     proto_dir, address, ca, cert, key = sys.argv[1:]
-    kv, services = contract(proto_dir)
+    kv, services = generate_modules(proto_dir)
     read = lambda path: open(path, "rb").read()
     secured = grpc.ssl_channel_credentials(read(ca), read(key), read(cert))
     with grpc.secure_channel(address, secured) as channel:
         client = services.KvStub(channel)
         wait = {"timeout": 30}
 
-        # Put and get, byte for byte.
+        # A binary value round-trips unchanged.
         value = bytes(range(256)) * 40
         client.Put(kv.PutRequest(key=b"py", value=value), **wait)
         got = client.Get(kv.GetRequest(key=b"py"), **wait)
         assert [it.value for it in got.siblings] == [value]
 
-        # A put with the context replaces, one without it is a sibling.
+        # A put with a context replaces the value, and a put without one adds a sibling.
         client.Put(kv.PutRequest(key=b"py", value=b"second", context=got.context), **wait)
         client.Put(kv.PutRequest(key=b"py", value=b"beside"), **wait)
         got = client.Get(kv.GetRequest(key=b"py"), **wait)
         assert sorted(it.value for it in got.siblings) == [b"beside", b"second"], got
 
-        # What was seen together is replaced together, and deleted.
+        # A context replaces or deletes all siblings that it covers.
         client.Put(kv.PutRequest(key=b"py", value=b"merged", context=got.context), **wait)
         got = client.Get(kv.GetRequest(key=b"py"), **wait)
         assert [it.value for it in got.siblings] == [b"merged"]
@@ -51,8 +51,8 @@ def main():
         got = client.Get(kv.GetRequest(key=b"py"), **wait)
         assert not got.siblings
 
-        # It lists what it has written, however large the values are, and reads one above its own limit
-        # if it is told to take it.
+        # Scans stay within the client's default message limit however large the values are. Reading
+        # a value above that limit requires raising it.
         for number in range(6):
             client.Put(kv.PutRequest(key=b"large/%d" % number, value=bytes(1 << 20)), **wait)
         client.Put(kv.PutRequest(key=b"larger", value=bytes(5 << 20)), **wait)
@@ -64,27 +64,27 @@ def main():
             if not cursor:
                 break
         assert sorted(listed) == [b"large/%d" % number for number in range(6)], listed
-        takes_more = [("grpc.max_receive_message_length", 64 << 20)]
-        with grpc.secure_channel(address, secured, options=takes_more) as wide:
+        raised_limit = [("grpc.max_receive_message_length", 64 << 20)]
+        with grpc.secure_channel(address, secured, options=raised_limit) as wide:
             got = services.KvStub(wide).Get(kv.GetRequest(key=b"larger"), **wait)
             assert len(got.siblings[0].value) == 5 << 20
 
-        # Errors come as status codes with words, and with the typed detail in the trailer.
+        # An error has a status code, a message and a typed detail in the trailer.
         try:
             client.Put(kv.PutRequest(key=b"", value=b"x"), **wait)
-            raise AssertionError("an empty key was taken")
+            raise AssertionError("an empty key was accepted")
         except grpc.RpcError as error:
             assert error.code() == grpc.StatusCode.INVALID_ARGUMENT, error
             trailer = dict(error.trailing_metadata())
             assert b"kvd.v1.ErrorDetail" in trailer["grpc-status-details-bin"]
 
-    # In the clear the port says why not.
+    # A plaintext client is rejected with an explanation.
     with grpc.insecure_channel(address) as channel:
         try:
             services.KvStub(channel).Get(kv.GetRequest(key=b"py"), timeout=2)
-            raise AssertionError("served in the clear")
+            raise AssertionError("a plaintext request was served")
         except grpc.RpcError as error:
-            # It tries again until its time is over, and logs the words of each farewell.
+            # grpcio retries until the deadline, and logs the message of each GOAWAY frame.
             refused = [grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED]
             assert error.code() in refused, error
     print("put get siblings delete errors: ok")

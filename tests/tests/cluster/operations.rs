@@ -138,7 +138,7 @@ fn what_is_said_to_be_typed_runs_as_it_stands() {
         let siblings = || ["a", "b"].map(|value| done(&format!("put {key} {value} --blind")));
         siblings();
         refused(&format!("get {key}"), 4, 3);
-        assert_eq!(done(&format!("get {key}")).stdout, b"the suggested command must resolve the conflict", "what was tried resolved it");
+        assert_eq!(done(&format!("get {key}")).stdout, b"v", "the suggested command must resolve the conflict");
         siblings();
         refused(&format!("put {key} c"), 4, 2);
         siblings();

@@ -220,7 +220,7 @@ fn with_two_of_three_dead_a_quorum_is_refused_in_words_and_in_time() {
             Ok(())
         });
     }
-    // Once they are known to be down, a strict put is refused before anything is written.
+    // Once both nodes are known to be down, a strict put is rejected before anything is written.
     cluster.wait_until_up(0, &["n1"]);
     let client = cluster.client(0);
     let request = PutRequest {

@@ -132,7 +132,7 @@ fn nodes_are_upgraded_one_by_one_and_no_request_fails() {
         }
         check::expect_sound(&history, mixed.dir.path());
 
-        // Once the new level is active, the release refuses the data directory.
+        // Once the new level is active, the old release refuses to open the data directory.
         let activated = || mixed.nodes[2].log().contains("activated protocol level").then_some(());
         eventually("the new protocol level to be active", activated);
         assert!(mixed.stop(2).success());
@@ -256,7 +256,7 @@ fn upgrade_with_rollbacks(older: Build<'_>) {
         assert_eq!(cluster_level(&cluster, via), Some(old));
     }
 
-    // A member that is down counts at its last reported level, which n3 has to pass on to n1.
+    // A member that is down counts at its last reported level, which n3 has to relay to n1.
     cluster.nodes[1].kill();
     Build::Current.install(&mut cluster.nodes[0]);
     cluster.nodes[0].start();
@@ -284,7 +284,7 @@ fn upgrade_with_rollbacks(older: Build<'_>) {
     wait_for_activation(&cluster, 1);
     assert_eq!(text(&ok(cluster.kvctl_via(1, &["get", "n", "-k", "counts"]))), "3");
 
-    // A directory with an active level is refused, and left intact.
+    // The older build refuses to open a directory with a newer active level, and leaves it intact.
     wait_for_member_levels(&cluster, 2, &[NEWEST; 3]);
     assert!(cluster.nodes[2].stop().success());
     older.install(&mut cluster.nodes[2]);
@@ -328,7 +328,7 @@ fn a_release_is_supported_until_the_next_level_is_active() {
         assert_refused(cluster.kvctl_via(0, args), "not supported by n2, n3");
     }
 
-    // Rolling back to level 1 takes an empty data directory.
+    // Rolling back to level 1 requires an empty data directory.
     let newer = cluster.dir().join("newer");
     let n1 = &mut cluster.nodes[0];
     assert!(n1.stop().success());

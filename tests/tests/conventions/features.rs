@@ -4,17 +4,17 @@ use std::collections::BTreeSet;
 use std::process::Command;
 use tests::sources::root;
 
-/// Every dependency of the selected packages, with its enabled features.
+/// Returns every dependency of the selected packages, with its enabled features.
 fn dependencies(selection: &str) -> BTreeSet<String> {
     let mut tree = Command::new(env!("CARGO"));
     tree.args(["tree", selection, "--locked", "--prefix=none", "--format={p} [{f}]"]);
-    let output = tree.current_dir(root()).output().expect("cargo runs");
+    let output = tree.current_dir(root()).output().expect("failed to run cargo");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let lines = String::from_utf8_lossy(&output.stdout).replace(" (*)", "");
     lines.lines().map(str::to_owned).collect()
 }
 
-/// Otherwise, switching between the two selections recompiles dozens of crates.
+/// If the features differed, switching between the two selections would recompile dozens of crates.
 #[test]
 fn the_daemon_enables_the_same_features_as_the_workspace() {
     let (daemon, workspace) = (dependencies("--package=kvd"), dependencies("--workspace"));

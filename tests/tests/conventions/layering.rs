@@ -1,16 +1,17 @@
-//! Folders need each other in one direction only, so that each can be read without the others.
+//! Checks that dependencies between module directories are acyclic, so that each directory can be
+//! read on its own.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::collections::{BTreeMap, BTreeSet};
 use tests::sources::{code, sources_under};
 
-/// Files that may need each other: a few small ones that are one thing in parts.
+/// The maximum number of files in a dependency cycle. A few small files may form one unit.
 const FILES_MAX: usize = 3;
 
-/// A module's path in its crate: `["cluster", "heal"]`.
+/// A module's path within its crate, such as `["cluster", "heal"]`.
 type Module = Vec<String>;
 
-/// What needs what.
+/// A dependency graph that maps each module to the modules that it uses.
 type Needs = BTreeMap<String, BTreeSet<String>>;
 
 #[test]
@@ -20,13 +21,13 @@ fn folders_need_each_other_in_one_direction() {
         .map(|name| format!("kvd/crates/{name}"));
     for member in daemon.iter().map(String::as_str).chain(["kvd", "kvctl", "kvtop", "proto"]) {
         let needs = needs_of(&sources_under(&format!("{member}/src")), &format!("{member}/src/"));
-        assert!(needs.len() > 4, "{member}: the modules are not where this test looks");
+        assert!(needs.len() > 4, "{member}: too few modules found; the source layout may have changed");
         for (folder, needs) in by_folder(&needs) {
             for circle in circles(&needs) {
                 let of_files = circle.iter().all(|it| !is_folder(member, &folder, it));
                 assert!(
                     of_files && circle.len() <= FILES_MAX,
-                    "{member}/src/{}: these need each other: {circle:?}",
+                    "{member}/src/{}: dependency cycle: {circle:?}",
                     folder.join("/")
                 );
             }
@@ -62,7 +63,7 @@ fn what_a_file_needs_is_found_however_it_is_written() {
     assert_eq!(circles(top), [vec!["a".to_owned(), "b".to_owned()]]);
 }
 
-/// Which modules each module names, tests left out.
+/// Returns the modules that each module refers to, excluding test code.
 fn needs_of(files: &[(String, String)], src: &str) -> BTreeMap<Module, BTreeSet<Module>> {
     let modules: BTreeMap<Module, &String> = files
         .iter()
@@ -100,7 +101,7 @@ fn module_of(path: &str) -> Module {
     parts
 }
 
-/// Every path that begins at the crate or a parent module, those in braces one by one.
+/// Returns every path that starts with `crate::` or `super::`, with brace groups expanded.
 fn paths(text: &str) -> Vec<Vec<String>> {
     let mut found = Vec::new();
     for (at, _) in text.match_indices("crate::").chain(text.match_indices("super::")) {
@@ -112,7 +113,7 @@ fn paths(text: &str) -> Vec<Vec<String>> {
     found
 }
 
-/// The paths of a tree such as `a::{b, c::{d, e}}`, and `text` after it.
+/// Expands a use tree such as `a::{b, c::{d, e}}` into its paths, and advances `text` past it.
 fn branches(text: &mut &str) -> Vec<Vec<String>> {
     *text = text.trim_start();
     if let Some(list) = text.strip_prefix('{') {
@@ -125,7 +126,7 @@ fn branches(text: &mut &str) -> Vec<Vec<String>> {
                 return found;
             }
             found.extend(branches(text));
-            let end = text.find([',', '}']).unwrap(); // over `as NAME`
+            let end = text.find([',', '}']).unwrap(); // skips `as NAME`
             *text = &text[end..];
         }
     }
@@ -142,7 +143,8 @@ fn branches(text: &mut &str) -> Vec<Vec<String>> {
     deeper.into_iter().map(|path| [vec![part.to_owned()], path].concat()).collect()
 }
 
-/// For each folder what its files and folders need of each other, whatever lies inside them.
+/// Returns, for each directory, the dependency graph between its direct children, including
+/// everything nested in them.
 fn by_folder(needs: &BTreeMap<Module, BTreeSet<Module>>) -> BTreeMap<Module, Needs> {
     let mut folders: BTreeMap<Module, Needs> = BTreeMap::new();
     for (from, to) in needs.iter().flat_map(|(from, to)| to.iter().map(move |to| (from, to))) {
@@ -154,7 +156,7 @@ fn by_folder(needs: &BTreeMap<Module, BTreeSet<Module>>) -> BTreeMap<Module, Nee
     folders
 }
 
-/// Groups of which each member needs, by whatever way, each other one.
+/// Returns the dependency cycles: groups in which every member transitively depends on every other.
 fn circles(needs: &Needs) -> Vec<Vec<String>> {
     let reached = |from: &String| {
         let (mut seen, mut next) = (BTreeSet::new(), vec![from]);

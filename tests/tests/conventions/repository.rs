@@ -1,4 +1,5 @@
-//! The rules of the tree that no compiler checks: purity, names, and docs that say what is there.
+//! Repository conventions that the compiler does not check: purity, file names, and consistency
+//! between the docs and the code.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::collections::BTreeSet;
@@ -9,7 +10,7 @@ use tests::process::binary;
 use tests::readme;
 use tests::sources::{code, files, read, root, sources, sources_under};
 
-/// The line that makes the compiler keep a file's decisions free of clocks, chance and I/O.
+/// The attribute that makes Clippy reject clocks, randomness and I/O in a file.
 const PURITY_LINE: &str = "#![deny(clippy::disallowed_methods, clippy::disallowed_types)]";
 
 #[test]
@@ -30,7 +31,7 @@ fn no_file_is_named_for_nothing() {
         let nothing = without_ending.split('/').any(|part| NOTHING.contains(&part));
         nothing.then_some(path)
     });
-    none("is named for nothing in particular", named);
+    none("files with a generic name", named);
 }
 
 /// Clippy does the checking, and the core cannot use an async runtime because it depends on none.
@@ -46,12 +47,12 @@ fn one_file_of_the_daemon_reads_time_and_chance() {
     let mut daemon = sources_under("kvd");
     daemon.retain(|(path, _)| path.contains("/src/") && path != "kvd/crates/runtime/src/clock.rs");
     let readings = ["Instant::now", "SystemTime::now", "getrandom"];
-    none("reads time or chance itself", with_any(&daemon, &readings));
+    none("direct uses of the clock or randomness", with_any(&daemon, &readings));
 }
 
 #[test]
 fn nothing_is_left_to_be_finished() {
-    // In two halves each, or this file would be found.
+    // Each marker is split in two, so that this file does not match itself.
     let unfinished = [
         concat!("to", "do!("),
         concat!("unimplement", "ed!("),
@@ -63,14 +64,14 @@ fn nothing_is_left_to_be_finished() {
         let left = lines.filter(|(_, line)| unfinished.iter().any(|word| line.contains(word)));
         left.map(|(at, line)| format!("{path}:{}: {}", at + 1, line.trim())).collect::<Vec<_>>()
     });
-    none("is left", found);
+    none("leftover markers of unfinished work", found);
 }
 
 #[test]
 fn every_invariant_names_a_test_that_exists() {
     let text = read("docs/architecture.md");
     let invariants = items(section(&text, "## Invariants"));
-    assert!(invariants.len() > 5, "the invariants are not where this test looks");
+    assert!(invariants.len() > 5, "too few invariants found; the page may have moved");
     let mut wrong = Vec::new();
     for invariant in &invariants {
         let spans = code_spans(invariant);
@@ -87,7 +88,7 @@ fn every_invariant_names_a_test_that_exists() {
             }
         }
     }
-    none("guards nothing", wrong);
+    none("invariants without a valid guard test", wrong);
 }
 
 #[test]
@@ -98,16 +99,16 @@ fn the_limits_are_those_of_the_code() {
     let mut compared = 0;
     for row in rows {
         let cells: Vec<&str> = row.split('|').map(str::trim).collect();
-        let [_, what, limit, _, places, _] = cells[..] else { panic!("four columns: {row}") };
+        let [_, what, limit, _, places, _] = cells[..] else { panic!("expected four columns: {row}") };
         let said = numbers_with_units(limit);
         let of_the_code: Vec<f64> = code_spans(places).into_iter().flat_map(values_of).collect();
         compared += said.len();
         if said != of_the_code {
-            wrong.push(format!("{what}: {limit}, and {places} say {of_the_code:?}"));
+            wrong.push(format!("{what}: documented as {limit}, but {places} is {of_the_code:?}"));
         }
     }
-    assert!(compared > 100, "the limits are not where this test looks");
-    // The defaults of flags are in the table of the configuration too.
+    assert!(compared > 100, "too few limits found; the page may have moved");
+    // The configuration table also lists the defaults of flags.
     for row in read("docs/operating.md").lines().filter(|line| line.starts_with("| `--")) {
         let cells: Vec<&str> = row.split('|').map(str::trim).collect();
         let [_, flag, _, key, default, _] = cells[..] else { continue };
@@ -116,10 +117,10 @@ fn the_limits_are_those_of_the_code() {
             if key.ends_with("_mib`") || key.contains("_mib_") { 1024.0 * 1024.0 } else { 1.0 };
         let said = numbers_with_units(default).first().map(|number| number * unit);
         if of_the_code.first().is_some_and(|value| Some(*value) != said) {
-            wrong.push(format!("{flag}: {default}, and kvd/src/config.rs says {of_the_code:?}"));
+            wrong.push(format!("{flag}: documented as {default}, but kvd/src/config.rs has {of_the_code:?}"));
         }
     }
-    none("is another in the code (ms, bytes)", wrong);
+    none("limits that differ from the code (in ms or bytes)", wrong);
 }
 
 #[test]
@@ -133,7 +134,8 @@ fn every_alarm_has_an_entry() {
 
 #[test]
 fn commands_in_the_docs_are_run_or_at_least_parsed() {
-    // Their grammar is in `text` blocks; of examples, which have a prompt, `documented_commands.rs` finds every one.
+    // These pages give command synopses in `text` blocks. `documented_commands.rs` checks their
+    // examples, which have a prompt.
     const OF_GRAMMAR: [&str; 2] = ["docs/kvctl.md", "docs/kvtop.md"];
     const PROGRAMS: [&str; 5] = ["$ ", "cargo ", "kvctl ", "kvd ", "kvtop "];
     let mut wrong = Vec::new();
@@ -155,7 +157,7 @@ fn commands_in_the_docs_are_run_or_at_least_parsed() {
             }
         }
     }
-    none("is neither run nor parsed, or does not parse", wrong);
+    none("commands that are not checked or do not parse", wrong);
 }
 
 #[test]
@@ -176,7 +178,7 @@ fn every_link_of_the_docs_leads_somewhere() {
             }
         }
     }
-    none("leads nowhere", broken);
+    none("broken links", broken);
 }
 
 #[test]
@@ -204,7 +206,7 @@ fn operating_names_every_flag_of_kvd_and_no_other() {
     assert!(text.contains(&port), "docs/operating.md does not name port {port}");
 }
 
-/// Where code that is neither comment nor test holds one of `words`.
+/// Returns the locations of any of `words` in code, excluding comments and tests.
 fn with_any(sources: &[(String, String)], words: &[&str]) -> Vec<String> {
     let mut found = Vec::new();
     for (path, text) in sources {
@@ -219,14 +221,14 @@ fn with_any(sources: &[(String, String)], words: &[&str]) -> Vec<String> {
 
 // === the docs ===
 
-/// From one heading to the next of its level.
+/// Returns the text from a heading to the next heading of the same level.
 fn section<'a>(text: &'a str, heading: &str) -> &'a str {
     let start = text.find(&format!("{heading}\n")).unwrap_or_else(|| panic!("no {heading:?}"));
     let body = &text[start + heading.len()..];
     body.find("\n## ").map_or(body, |end| &body[..end])
 }
 
-/// The items of a list, each on one line.
+/// Returns the items of a Markdown list, each joined into one line.
 fn items(text: &str) -> Vec<String> {
     let mut items: Vec<String> = Vec::new();
     for line in text.lines() {
@@ -242,7 +244,7 @@ fn items(text: &str) -> Vec<String> {
     items
 }
 
-/// Inline code, and the lines of fenced code.
+/// Returns the inline code spans and the lines of fenced code blocks.
 fn code_spans(text: &str) -> Vec<&str> {
     let mut spans = Vec::new();
     let mut fenced = false;
@@ -258,7 +260,7 @@ fn code_spans(text: &str) -> Vec<&str> {
     spans
 }
 
-/// Targets of `[text](target)`, outside of code.
+/// Returns the targets of `[text](target)` links outside code.
 fn links(text: &str) -> Vec<String> {
     let mut fenced = false;
     let mut targets = Vec::new();
@@ -275,8 +277,8 @@ fn links(text: &str) -> Vec<String> {
     targets
 }
 
-/// Whether a file has the heading that `#name` names, as GitHub makes such names; any file has no
-/// name.
+/// Returns whether a file has a heading with this GitHub-style anchor. An empty anchor matches any
+/// file.
 fn has_heading(file: &Path, name: &str) -> bool {
     let named = |line: &str| {
         let title = line.trim_start_matches('#').trim().to_lowercase();
@@ -290,8 +292,8 @@ fn has_heading(file: &Path, name: &str) -> bool {
         })
 }
 
-/// The flags of `kvd` in a piece of code: those after the word `kvd`, and those that stand without
-/// a command.
+/// Returns the `kvd` flags in a code span: those after the word `kvd`, and those that appear
+/// without a command.
 fn flags_of_kvd(code: &str) -> Vec<&str> {
     let mut program = "kvd";
     let mut flags = Vec::new();
@@ -306,7 +308,7 @@ fn flags_of_kvd(code: &str) -> Vec<&str> {
     flags
 }
 
-/// `--data-dir` of `--data-dir,`.
+/// Extracts the flag from a word, such as `--data-dir` from `--data-dir,`.
 fn flag(word: &str) -> Option<&str> {
     let start = word.find("--")?;
     let name = &word[start + 2..];
@@ -315,7 +317,8 @@ fn flag(word: &str) -> Option<&str> {
     (start <= 1 && end > 0).then(|| &word[start..start + 2 + end])
 }
 
-/// What a command of cargo names, as `--test vote`, that is not in the workspace.
+/// Returns the packages and targets that a cargo command refers to, such as `--test vote`, but that
+/// do not exist in the workspace.
 fn missing_of_cargo(path: &str, line: &str) -> Vec<String> {
     let command = line.split('#').next().unwrap_or_default();
     let words: Vec<&str> = command.split_whitespace().collect();
@@ -342,7 +345,7 @@ fn missing_of_cargo(path: &str, line: &str) -> Vec<String> {
     missing.map(|pair| format!("{path}: no {} in `{line}`", pair.join(" "))).collect()
 }
 
-/// The numbers of a text: times in milliseconds, sizes in bytes.
+/// Parses the numbers in a text, converting times to milliseconds and sizes to bytes.
 fn numbers_with_units(text: &str) -> Vec<f64> {
     let mut words = text.split_whitespace().peekable();
     let mut numbers = Vec::new();
@@ -369,8 +372,8 @@ fn unit_of(name: &str) -> Option<f64> {
     })
 }
 
-/// Every value that `FILE.rs::NAME` has in the code, in order: that of a constant, of a field, or what
-/// stands in for a flag that is not given. FILE is looked for below `kvd/src`, `kvd/crates` and the root.
+/// Returns every value of `FILE.rs::NAME` in the code, in order: that of a constant, a field or a
+/// flag's default. FILE is resolved against `kvd/src`, `kvd/crates` and the workspace root.
 fn values_of(place: &str) -> Vec<f64> {
     let (file, name) =
         place.split_once("::").unwrap_or_else(|| panic!("{place} names no constant"));
@@ -402,7 +405,7 @@ fn values_of(place: &str) -> Vec<f64> {
     values.collect()
 }
 
-/// The value of a constant expression: a product, a power of two, or a duration of these.
+/// Evaluates a constant expression: a product, a power of two, or a duration of either.
 fn value(written: &str) -> Option<f64> {
     let factor = if written.contains("from_secs(") { 1e3 } else { 1.0 };
     let inner = written.rsplit('(').find(|part| part.starts_with(|c: char| c.is_ascii_digit()))?;
@@ -415,7 +418,7 @@ fn value(written: &str) -> Option<f64> {
     Some(product * factor)
 }
 
-/// Fails with a list of all offenders.
+/// Fails the test with a list of all offenders, if there are any.
 fn none(what: &str, offenders: impl IntoIterator<Item = String>) {
     let offenders: Vec<String> = offenders.into_iter().collect();
     assert!(offenders.is_empty(), "{what}:\n  {}", offenders.join("\n  "));

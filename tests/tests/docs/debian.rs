@@ -1,15 +1,18 @@
-//! The Debian packages, made of the binaries at hand: installed, run, upgraded, removed and purged, on a copy of
-//! this machine's files that only the test sees, and in a network of its own. Both are gone when it ends.
+//! Builds the Debian packages from the current binaries, and installs, runs, upgrades, removes and
+//! purges them. The test uses a private overlay of the root file system and a private network, both
+//! of which disappear when it ends.
 
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use tests::process::{binary, text};
 use tests::requirements::{Requirement, Unmet, root, tools};
 
-/// What it takes to see the machine's files and write none of them. Everything started in here ends with it.
+/// The `unshare` options that isolate the test from the machine. Every process started inside exits
+/// with it.
 const APART: [&str; 6] = ["--mount", "--net", "--pid", "--fork", "--kill-child", "--"];
 
-/// Makes the copy, and runs the script that is its third argument there. The second is where the packages are.
+/// A script that mounts the overlay and runs its third argument inside it. The second argument is
+/// the directory of the packages.
 const WITHIN: &str = r#"
 set -e
 root=$1/root
@@ -24,7 +27,7 @@ ip link set lo up
 exec chroot "$root" bash -exc "$3"
 "#;
 
-/// As an administrator does it; and for systemd what it reads in the unit.
+/// A script that follows an administrator's steps, and starts kvd as the systemd unit specifies.
 const LIFE: &str = r#"
 cd /
 unset CI RUST_BACKTRACE ${!KVD_*} ${!KVCTL_*}
@@ -97,7 +100,7 @@ fn packages_are_installed_run_upgraded_and_removed_and_the_data_stays() {
     let binaries = binary("kvd");
     let mut build = Command::new(script);
     build.arg(binaries.parent().unwrap()).arg(&packages);
-    // Packed they would take a minute.
+    // Compressing the packages would take a minute.
     let built = build.env("DPKG_DEB_COMPRESSOR_TYPE", "none").output();
     let built = built.unwrap();
     assert!(built.status.success(), "{}", text(&built.stderr));

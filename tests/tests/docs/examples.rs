@@ -8,7 +8,7 @@ use tests::process::{binary, free_ports};
 use tests::requirements::{CURL, Requirement, optional_tool, python};
 use tests::{eventually, readme};
 
-/// `kvd dev`, interrupted when dropped: its nodes stop with it.
+/// A running `kvd dev` process. Dropping it sends SIGINT, which also stops its nodes.
 struct Dev {
     child: Child,
     log: PathBuf,
@@ -27,8 +27,8 @@ impl Dev {
             .spawn()
             .unwrap();
         let mut dev = Self { child, log };
-        eventually("kvd dev to say that the cluster is up", || {
-            assert!(dev.child.try_wait().unwrap().is_none(), "it ended: {}", dev.log());
+        eventually("kvd dev to report that the cluster is up", || {
+            assert!(dev.child.try_wait().unwrap().is_none(), "kvd dev exited: {}", dev.log());
             dev.log().contains("Ctrl-C stops all nodes").then_some(())
         });
         dev
@@ -38,10 +38,10 @@ impl Dev {
         fs::read_to_string(&self.log).unwrap_or_default()
     }
 
-    /// As Ctrl-C does; the exit code it ends with.
+    /// Sends SIGINT, like Ctrl-C, and returns the exit code.
     fn interrupt(&mut self) -> Option<i32> {
         kill_process(Pid::from_child(&self.child), Signal::INT).unwrap();
-        eventually("kvd dev to end", || self.child.try_wait().unwrap()).code()
+        eventually("kvd dev to exit", || self.child.try_wait().unwrap()).code()
     }
 }
 
@@ -56,7 +56,7 @@ impl Drop for Dev {
     }
 }
 
-/// The nodes that pages start by hand, below this directory, told to stop when dropped.
+/// A guard that stops the nodes that documented commands start manually in this directory.
 struct ByHand(PathBuf);
 
 impl Drop for ByHand {
@@ -64,7 +64,7 @@ impl Drop for ByHand {
         for name in ["n2", "n4"] {
             let pid = fs::read_to_string(self.0.join(name).join("LOCK")).ok();
             if let Some(pid) = pid.and_then(|pid| Pid::from_raw(pid.trim().parse().ok()?)) {
-                let _ = kill_process(pid, Signal::TERM); // it may not have come so far
+                let _ = kill_process(pid, Signal::TERM); // the page may not have reached that step
             }
         }
     }
@@ -74,7 +74,8 @@ fn base_port() -> String {
     free_ports(4).to_string()
 }
 
-/// A shell in `dir` that finds our binaries and reaches the cluster at `port`.
+/// Runs a shell command in `dir` with this build's binaries and the cluster at `port`, and returns
+/// its output.
 fn shell(dir: &Path, port: &str, command: &str) -> String {
     let path = binary("kvctl").parent().unwrap().display().to_string();
     let output = Command::new("bash")
@@ -92,7 +93,7 @@ fn shell(dir: &Path, port: &str, command: &str) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// Pages with commands that are run, each against a cluster of its own: `kvd dev --nodes 3`.
+/// The pages whose commands are run, each against its own `kvd dev --nodes 3` cluster.
 const RUN: [&str; 5] =
     ["README.md", "docs/applications.md", "docs/backups.md", "docs/operating.md", "docs/tour.md"];
 
@@ -114,7 +115,8 @@ fn every_command_for_applications_prints_what_it_says() {
     run("docs/applications.md");
 }
 
-/// What a program prints stands behind the line that does: `print(x)  # this`.
+/// Returns a program's expected output, which is given in a comment after each print call:
+/// `print(x)  # expected`.
 fn says(program: &[&str], print: &str, comment: &str) -> Vec<String> {
     let lines = program.iter().filter(|line| line.trim_start().starts_with(print));
     lines.map(|line| line.rsplit_once(comment).unwrap().1.to_owned()).collect()
@@ -159,9 +161,9 @@ fn run_programs(language: &str, file: &str, run: &[&str], (print, comment): (&st
         }
         fs::write(dir.path().join(file), source).unwrap();
         if ran == 0 {
-            fs::copy(dir.path().join(file), dir.path().join("kvd.py")).unwrap(); // others use it
+            fs::copy(dir.path().join(file), dir.path().join("kvd.py")).unwrap(); // later programs import it
         }
-        // The last program is run twice: a node dies in between.
+        // The last program runs twice, and a node is killed in between.
         for node_to_die in [Some("n2"), None] {
             let output = Command::new(run[0]).args(&run[1..]).arg(file).current_dir(&dir).output();
             let output = output.unwrap();
@@ -206,7 +208,7 @@ fn every_page_with_commands_to_run_is_run() {
     assert_eq!(pages, RUN);
 }
 
-/// Runs the commands of a page, one after the other.
+/// Runs the commands of a page in order, and checks their output.
 fn run(path: &str) {
     let steps = readme::steps(&page(path));
     assert!(!steps.is_empty(), "{path} has no commands");
@@ -214,12 +216,12 @@ fn run(path: &str) {
         CURL.assert_declared();
     }
     let dir = tempfile::tempdir().unwrap();
-    // In a terminal it shows no progress of what is so short.
+    // Disable curl's progress meter, which a terminal would not show for such short transfers.
     fs::write(dir.path().join(".curlrc"), "silent\nshow-error\n").unwrap();
     let port = base_port();
     let _dev = Dev::start(dir.path(), &["--nodes", "3", "--base-port", &port]);
     let _by_hand = ByHand(dir.path().join(".kvd-dev"));
-    // Pages speak of the default ports, 7400 and those that follow.
+    // Pages use the default ports, starting at 7400.
     let here: Vec<String> =
         (0..4).map(|i| (port.parse::<u16>().unwrap() + i).to_string()).collect();
     for step in &steps {
@@ -227,7 +229,7 @@ fn run(path: &str) {
         for (at, port) in here.iter().enumerate() {
             command = command.replace(&format!("740{at}"), port);
         }
-        // What a cluster notices by itself it notices in its own time: the last try counts.
+        // Failure detection takes time, so status commands are retried and the last attempt counts.
         let mut printed = String::new();
         let seen = (0..20).any(|attempt| {
             if attempt > 0 {
@@ -244,7 +246,7 @@ fn run(path: &str) {
         let lines: Vec<&str> = printed.lines().collect();
         assert!(
             seen && readme::matches(&step.expected, &lines),
-            "$ {}\n--- {path} says:\n{}\n--- it printed:\n{printed}",
+            "$ {}\n--- expected by {path}:\n{}\n--- actual:\n{printed}",
             step.command,
             step.expected.join("\n"),
         );
@@ -294,18 +296,19 @@ fn a_dev_cluster_stops_on_ctrl_c_and_starts_again_with_its_data() {
     let mut dev = Dev::start(dir.path(), &args);
     assert_eq!(shell(dir.path(), &port, "kvctl get k"), "v");
 
-    // It restarts nothing by itself, but says what ended and how to start it again.
+    // `kvd dev` does not restart nodes automatically, but reports the exit and how to restart the
+    // node.
     shell(dir.path(), &port, "kill -9 $(cat data/n2/LOCK)");
-    eventually("kvd dev to say that n2 was killed", || {
+    eventually("kvd dev to report that n2 was killed", || {
         dev.log()
             .contains("n2 was killed by signal 9. To start it again:  kvd --data-dir data/n2")
             .then_some(())
     });
     assert_eq!(shell(dir.path(), &port, "kvctl get k"), "v");
 
-    // A node told to stop ends, though it also waits for the end of its standard input.
+    // A node exits on SIGTERM, although it is also waiting for its standard input to close.
     shell(dir.path(), &port, "kill -TERM $(cat data/n3/LOCK)");
-    eventually("kvd dev to say that n3 ended", || {
+    eventually("kvd dev to report that n3 exited", || {
         dev.log().contains("n3 ended with exit code 0").then_some(())
     });
     assert_eq!(dev.interrupt(), Some(0), "{}", dev.log());
@@ -318,7 +321,7 @@ fn a_dev_cluster_starts_nobody_again_who_was_removed_nor_with_other_flags() {
     let mut dev = Dev::start(dir.path(), &["--nodes", "2", "--base-port", &port]);
     shell(dir.path(), &port, "kvctl quorum set --n 1 --r 1 --w 1 --yes");
     shell(dir.path(), &port, "kvctl nodes remove n2 --yes");
-    eventually("kvd dev to say that n2 was removed", || {
+    eventually("kvd dev to report that n2 was removed", || {
         dev.log().contains("n2 ended with exit code 0. It was removed").then_some(())
     });
     assert!(!dev.log().contains("To start it again"), "{}", dev.log());

@@ -8,12 +8,12 @@ use tests::PATIENCE;
 use tests::process::{Cluster, Node, binary, free_address, text};
 use tests::requirements::{Requirement, optional_tool};
 
-/// Replaces programs that are interactive, optional, or would act on another machine.
+/// Stubs for programs that are interactive, optional, or would act on another machine.
 const STUBS: [(&str, &str); 4] =
     [("ssh", "exit 0"), ("man", "cat > /dev/null"), ("edit", "exit 0"), ("list", "echo key value")];
 
-/// Records the exit code of every `kvctl` in a pipeline. A command that streams until it is stopped
-/// has to print something, and is then recorded as successful.
+/// A wrapper that records the exit code of every `kvctl` in a pipeline. A command that streams
+/// until it is stopped has to print something, and is then recorded as successful.
 const KVCTL_WRAPPER: &str = r#"
 if [[ " $* " =~ " --watch "|" --follow " ]]; then
     output=$(mktemp -p "$HOME")
@@ -64,8 +64,8 @@ const SETUP: &[(&str, &str)] = &[
     ("kvctl keyspaces create events", "kvctl keyspaces delete events --yes --force=data-loss"),
 ];
 
-/// The examples that fail here, by their whole text, with the exit code and a part of the error.
-/// Every other example has to succeed.
+/// The examples that are expected to fail here, by their full text, with the exit code and part of
+/// the error message. Every other example must succeed.
 const FAILURES: &[(&str, u8, &str)] = &[
     ("kvctl edit config/app.json", 9, "NO_TERMINAL"),
     ("EDITOR=nano kvctl edit motd", 9, "NO_TERMINAL"),
@@ -108,7 +108,7 @@ fn every_example_in_help_that_uses_jq_has_the_expected_outcome() {
 fn run_examples(is_selected: fn(&str) -> bool, at_least: usize) {
     let mut all = Vec::new();
     examples(&[], &mut all);
-    // Without the trailing comments.
+    // Strip trailing comments.
     all.iter_mut().for_each(|it| it.truncate(it.split("  #").next().unwrap().trim_end().len()));
     for (start, _) in SETUP {
         assert!(all.iter().any(|it| it.starts_with(start)), "no example starts with {start}");
@@ -234,7 +234,7 @@ fn help(words: &[String]) -> String {
     text(&output.stdout)
 }
 
-/// The examples of a command and of all below it.
+/// Collects the help examples of a command and of all its subcommands.
 fn examples(words: &[String], all: &mut Vec<String>) {
     let help = help(words);
     let part = |head: &str| {

@@ -1,4 +1,5 @@
-//! What the benchmarks share: keys, a fill, measuring in turns, quantiles, and a line about the machine.
+//! Helpers shared by the benchmarks: keys, data loading, interleaved measurement, quantiles and a
+//! description of the machine.
 
 use bytes::Bytes;
 use proto::client::Client;
@@ -16,18 +17,18 @@ use tests::random_bytes;
 
 pub use tests::process::memory_kib;
 
-/// Puts of a fill that are under way at once.
+/// The number of concurrent puts during a fill.
 const FILL_AT_ONCE: usize = 64;
 
-/// A fill goes as fast as the disks do: a put may have to wait for them.
+/// The timeout of a put during a fill. A fill is limited by the disks, so puts may have to wait.
 const FILL_TIMEOUT_MS: u32 = 60_000;
 
-/// The key of this number.
+/// Returns the key with this number.
 pub fn key(i: u64) -> Bytes {
     format!("user:{i:019}").into()
 }
 
-/// Puts keys anew, each with so many bytes that no compression makes fewer.
+/// Writes new keys, each with an incompressible value of `bytes` bytes.
 ///
 /// # Panics
 /// If a put fails.
@@ -45,40 +46,40 @@ pub fn fill(cluster: &Cluster, clients: &[Client], keys: Range<u64>, bytes: usiz
                     }
                     let (key, value, timeout_ms) = (key(i), value.clone(), FILL_TIMEOUT_MS);
                     let put = PutRequest { key, value, timeout_ms, ..Default::default() };
-                    kv.put(put).await.expect("a put of the fill");
+                    kv.put(put).await.expect("a put failed during the fill");
                 }
             })
         };
         for worker in (0..FILL_AT_ONCE).map(worker).collect::<Vec<_>>() {
-            worker.await.expect("a worker of the fill ends by itself");
+            worker.await.expect("a fill worker panicked");
         }
     });
 }
 
-/// What the processes of all nodes have used so far.
+/// The total resources that the nodes' processes have used so far.
 #[derive(Clone, Copy, Default)]
 pub struct Used {
-    /// Processor time, microseconds.
+    /// CPU time, in microseconds.
     pub cpu_us: u64,
-    /// Bytes they had written to a disk, or will have.
+    /// Bytes written to disk, including those still in the page cache.
     pub written_bytes: u64,
-    /// Bytes they had read from a disk, and not from the system's cache.
+    /// Bytes read from disk, excluding page cache hits.
     pub read_bytes: u64,
 }
 
 impl Used {
-    /// By the nodes of a cluster.
+    /// Reads the current usage of a cluster's nodes.
     ///
     /// # Panics
-    /// If the operating system does not tell.
+    /// If the statistics in `/proc` are unavailable.
     pub fn by(cluster: &Cluster) -> Self {
         let mut sum = Self::default();
         for pid in cluster.nodes.iter().map(tests::process::Node::pid) {
-            let io = std::fs::read_to_string(format!("/proc/{pid}/io")).expect("it runs");
+            let io = std::fs::read_to_string(format!("/proc/{pid}/io")).expect("the process is running");
             let bytes = |name: &str| {
                 let bytes =
                     io.lines().find_map(|line| line.strip_prefix(name)?.parse::<u64>().ok());
-                bytes.expect("a number of bytes")
+                bytes.expect("failed to parse the byte count")
             };
             sum.written_bytes += bytes("write_bytes: ");
             sum.read_bytes += bytes("read_bytes: ");
@@ -88,8 +89,11 @@ impl Used {
     }
 }
 
-/// A line of a benchmark's table, while it is measured. Two that are compared take turns: the speed of a shared
-/// machine changes by a third within seconds. What nodes do between their turns counts too, less what idle ones use.
+/// One row of a benchmark table, while it is being measured.
+///
+/// Two measurements that are compared alternate in short rounds, because the speed of a shared
+/// machine varies by a third within seconds. Work that the nodes do between their rounds is
+/// included, minus the usage of idle nodes.
 pub struct Line<'a> {
     cluster: &'a Cluster,
     before: Used,
@@ -101,10 +105,11 @@ pub struct Line<'a> {
 }
 
 impl<'a> Line<'a> {
-    /// The head of the table.
-    pub const HEAD: &'static str = "                              a second    p99 ms    max ms    CPU us written B    read B  most MiB";
+    /// The table header.
+    pub const HEAD: &'static str = "                              keys/sec    p99 ms    max ms    CPU us written B    read \
+         B  peak MiB";
 
-    /// Begins to count what these nodes use.
+    /// Starts measuring the resource usage of a cluster.
     pub fn begin(cluster: &'a Cluster) -> Self {
         Self {
             cluster,
@@ -117,27 +122,29 @@ impl<'a> Line<'a> {
         }
     }
 
-    /// The same of two clusters that are to take turns, once they have done what they put off.
+    /// Starts measuring two clusters that will alternate, after they have finished their deferred
+    /// work.
     pub fn begin_both(both: [&'a Cluster; 2]) -> [Self; 2] {
         const WATCHED: Duration = Duration::from_secs(5);
         both.into_iter().for_each(settle);
         let before = both.map(|cluster| (cluster, Used::by(cluster).cpu_us));
         std::thread::sleep(WATCHED);
         let [one, other] = before.map(|(cluster, before)| Used::by(cluster).cpu_us - before);
-        // The less: one may have made a checkpoint.
+        // Use the lower figure, because one cluster may have written a checkpoint.
         let idle_us_a_second = one.min(other) as f64 / WATCHED.as_secs_f64();
         both.map(|cluster| Self { idle_us_a_second, ..Self::begin(cluster) })
     }
 
-    /// Prints that of a tenth of the keys, that of all, and the ratio of their processor time. What they put off is
-    /// done first, and counts.
+    /// Prints the rows for the small and the large data set, and the ratio of their CPU time.
+    /// Deferred work is completed first and included.
     pub fn print_both([few, many]: [Self; 2], what: &str) {
         [few.cluster, many.cluster].into_iter().for_each(settle);
-        let few = few.print(&format!("{what}, among a tenth"));
-        println!("    {:.2} times", many.print(&format!("{what}, among all")) / few);
+        let few = few.print(&format!("{what}, 10% of the keys"));
+        println!("    {:.2} times the CPU time", many.print(&format!("{what}, all keys")) / few);
     }
 
-    /// Has so many `keys` put or read by `work`, which returns how long each request took, microseconds.
+    /// Runs one round, in which `work` writes or reads `keys` keys and returns each request's
+    /// latency in microseconds.
     pub fn turn(&mut self, keys: u64, work: impl FnOnce() -> Vec<u64>) {
         let started = Instant::now();
         self.latencies_us.extend(work());
@@ -145,7 +152,7 @@ impl<'a> Line<'a> {
         self.keys += keys;
     }
 
-    /// Prints it; returns the processor time for a key, microseconds.
+    /// Prints the row, and returns the CPU time per key in microseconds.
     pub fn print(mut self, what: &str) -> f64 {
         let (before, after, keys) = (self.before, Used::by(self.cluster), self.keys);
         let idle_us = self.idle_us_a_second * (self.began.elapsed() - self.took).as_secs_f64();
@@ -165,10 +172,11 @@ impl<'a> Line<'a> {
     }
 }
 
-/// Has the nodes do what they put off, and waits for a second in which they hardly work, two minutes at most.
+/// Makes the nodes finish their deferred work, and waits up to two minutes for a second in which
+/// they are nearly idle.
 pub fn settle(cluster: &Cluster) {
     const QUIET_US: u64 = 50_000;
-    ok(cluster.kvctl(&["gc", "run"])); // it begins with a checkpoint, and has all runs merged
+    ok(cluster.kvctl(&["gc", "run"])); // triggers a checkpoint and merges all sorted runs
     for _ in 0..120 {
         let before = Used::by(cluster).cpu_us;
         std::thread::sleep(Duration::from_secs(1));
@@ -179,64 +187,65 @@ pub fn settle(cluster: &Cluster) {
     println!("the nodes are still busy after two minutes");
 }
 
-/// Reads the nodes' files whose names have this prefix, so that the system has them in memory as far as there is room: they
-/// may have been evicted since they were written, and then a request would be a measure of the disk.
+/// Reads the nodes' files whose names have this prefix into the page cache, as far as memory
+/// allows. They may have been evicted since they were written, in which case requests would measure
+/// the disk.
 ///
 /// # Panics
-/// If it cannot be read.
+/// If a file cannot be read.
 pub fn warm(cluster: &Cluster, prefix: &str) {
     let mut piece = vec![0; 2 << 20];
     for mut file in files(cluster, prefix) {
-        // As nodes do, or what is written there later costs more.
+        // Use the same advice as the nodes, or later writes to these pages cost more.
         #[cfg(target_os = "linux")]
-        rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::Random).expect("it is a file");
-        while file.read(&mut piece).expect("a file of the store is read") > 0 {}
+        rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::Random).expect("fadvise failed");
+        while file.read(&mut piece).expect("failed to read a store file") > 0 {}
     }
 }
 
-/// Takes the nodes' files out of the system's memory.
+/// Evicts the nodes' files from the page cache.
 ///
 /// # Panics
-/// If the system refuses.
+/// If a system call fails.
 pub fn evict(cluster: &Cluster) {
     for file in files(cluster, "") {
-        file.sync_data().expect("a file of the store is synced"); // dirty pages would stay
+        file.sync_data().expect("failed to sync a store file"); // dirty pages cannot be evicted
         #[cfg(target_os = "linux")]
-        rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed).expect("it is a file");
+        rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed).expect("fadvise failed");
     }
 }
 
 fn files(cluster: &Cluster, prefix: &str) -> impl Iterator<Item = File> {
     let stores = cluster.nodes.iter().map(|node| std::fs::read_dir(node.data_dir.join("store")));
-    let files = stores.flat_map(|store| store.expect("a node has a store").flatten());
+    let files = stores.flat_map(|store| store.expect("failed to list the store directory").flatten());
     let files = files.filter(move |file| file.file_name().to_string_lossy().starts_with(prefix));
     files.filter_map(|file| File::open(file.path()).ok())
 }
 
-/// This build of kvd, and those that `KVD_BENCH_BESIDE` names.
+/// Returns the paths of this build of kvd and of the builds listed in `KVD_BENCH_BESIDE`.
 pub fn programs() -> Vec<PathBuf> {
     let beside = std::env::var_os("KVD_BENCH_BESIDE");
     [binary("kvd")].into_iter().chain(beside.iter().flat_map(std::env::split_paths)).collect()
 }
 
-/// In milliseconds, what a share `q` (0 to 1) of these did not exceed: microseconds, sorted. Not a
-/// number if there are none.
+/// Returns quantile `q` (0 to 1) of sorted microsecond latencies, in milliseconds. Returns NaN if
+/// there are none.
 pub fn quantile_ms(sorted_us: &[u64], q: f64) -> f64 {
     let at = (sorted_us.len().saturating_sub(1) as f64 * q) as usize;
     sorted_us.get(at).map_or(f64::NAN, |us| *us as f64 / 1000.0)
 }
 
-/// A number that the environment gives, or else this one.
+/// Reads a number from an environment variable, or returns the default if it is unset.
 ///
 /// # Panics
-/// If it is none.
+/// If the value is not a number.
 pub fn number_from_env(name: &str, or: u64) -> u64 {
     let given = std::env::var(name).ok();
     given.map_or(or, |given| given.parse().unwrap_or_else(|_| panic!("{name} is not a number")))
 }
 
-/// Nodes on the first core, this process on the others: else what it does would be taken from what
-/// they can do, and it would see its own delays. Where that cannot be it says so.
+/// Pins the nodes to the first core and this process to the others. Otherwise the load generator
+/// would take CPU time from the nodes and measure its own delays. Prints whether pinning succeeded.
 pub fn keep_apart(nodes: &[u32]) {
     let pin = |cores: &str, pid: u32| {
         let pinned = Command::new("taskset").args(["-acp", cores, &pid.to_string()]).output();
@@ -247,40 +256,40 @@ pub fn keep_apart(nodes: &[u32]) {
     let apart =
         cores > 1 && nodes.iter().all(|pid| pin("0", *pid)) && pin(&others, std::process::id());
     match apart {
-        true => println!("nodes have one core, this process the other {}", cores - 1),
+        true => println!("the nodes use one core, and this process uses the other {}", cores - 1),
         false => println!("nodes and this process share the cores"),
     }
 }
 
-/// Microseconds of processor time that a process has used so far.
+/// Returns the CPU time that a process has used so far, in microseconds.
 ///
 /// # Panics
-/// If it has ended.
+/// If the process has exited.
 pub fn cpu_us(pid: u32) -> u64 {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("it runs");
-    // After the command's name: field 14 and 15 are user and system time.
-    let after_name = stat.rsplit_once(')').expect("a name in brackets").1;
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("the process is running");
+    // Fields 14 and 15, which follow the command name, are user and system time.
+    let after_name = stat.rsplit_once(')').expect("the command name is in parentheses").1;
     let fields: Vec<&str> = after_name.split_whitespace().collect();
     ticks(fields[11]) + ticks(fields[12])
 }
 
-/// The same of all processes of the machine together.
+/// Returns the CPU time that all processes on the machine have used, in microseconds.
 ///
 /// # Panics
-/// Where there is no `/proc`.
+/// If `/proc` is unavailable.
 pub fn cpu_us_of_all() -> u64 {
-    let stat = std::fs::read_to_string("/proc/stat").expect("Linux");
+    let stat = std::fs::read_to_string("/proc/stat").expect("failed to read /proc/stat");
     let fields: Vec<&str> = stat.lines().next().unwrap_or_default().split_whitespace().collect();
-    // user, nice, system; after idle and waiting: interrupts.
+    // Sum user, nice, system, irq and softirq time, skipping idle and iowait.
     [1, 2, 3, 6, 7].into_iter().map(|at| ticks(fields[at])).sum()
 }
 
-/// Ticks of 10 ms, in microseconds.
+/// Converts a count of 10 ms ticks to microseconds.
 fn ticks(text: &str) -> u64 {
-    text.parse::<u64>().expect("a number of ticks") * 10_000
+    text.parse::<u64>().expect("failed to parse the tick count") * 10_000
 }
 
-/// What figures were measured on, and what else that had to do.
+/// Describes the machine's hardware and current load average.
 pub fn machine() -> String {
     let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
     let (cpu, memory) = (read("/proc/cpuinfo"), read("/proc/meminfo"));

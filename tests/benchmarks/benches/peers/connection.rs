@@ -1,4 +1,4 @@
-//! One client of one store: puts and gets as its protocol has them.
+//! A client connection to one of the compared stores, with puts and gets in that store's protocol.
 
 use bytes::Bytes;
 use proto::v1::{GetRequest, PutRequest};
@@ -10,7 +10,7 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::Channel;
 use tonic_prost::ProstCodec;
 
-/// A connection that stays open.
+/// A persistent connection to a store.
 pub(crate) enum Connection {
     /// kvd, over gRPC or HTTP.
     Kvd(Box<Way>),
@@ -29,44 +29,44 @@ struct EtcdPut {
     value: Bytes,
 }
 
-/// `etcdserverpb.RangeRequest`, of one key.
+/// An `etcdserverpb.RangeRequest` for a single key.
 #[derive(Clone, PartialEq, prost::Message)]
 struct EtcdGet {
     #[prost(bytes = "bytes", tag = "1")]
     key: Bytes,
 }
 
-/// Of either answer, how many keys it has.
+/// The key count of an etcd response. It is used to decode both put and range responses.
 #[derive(Clone, PartialEq, prost::Message)]
 struct EtcdAnswer {
     #[prost(int64, tag = "4")]
     count: i64,
 }
 
-/// A connection for gRPC.
+/// Opens a gRPC channel.
 pub(crate) async fn channel(address: &str) -> Channel {
-    let endpoint = Channel::from_shared(format!("http://{address}")).expect("an address");
-    endpoint.connect().await.expect("it listens")
+    let endpoint = Channel::from_shared(format!("http://{address}")).expect("invalid address");
+    endpoint.connect().await.expect("failed to connect")
 }
 
 impl Connection {
-    /// One of those who share a connection to an etcd member.
+    /// Creates a client that shares a channel to an etcd member.
     pub(crate) fn etcd(shared: &Channel) -> Self {
         Self::Etcd(Grpc::new(shared.clone()))
     }
 
-    /// Connections to all masters.
+    /// Connects to all Redis masters.
     pub(crate) async fn redis(masters: &[String]) -> Self {
         let connect = async |at: usize| {
-            let stream = TcpStream::connect(&masters[at]).await.expect("redis listens");
-            stream.set_nodelay(true).expect("a socket's option");
+            let stream = TcpStream::connect(&masters[at]).await.expect("failed to connect to Redis");
+            stream.set_nodelay(true).expect("failed to set TCP_NODELAY");
             stream
         };
         Self::Redis([connect(0).await, connect(1).await, connect(2).await])
     }
 
-    /// Stores a value over the one last seen with `context`, and waits until two copies are on disk (Redis:
-    /// until one is, and another server has it).
+    /// Overwrites the value that `context` covers, and waits until two copies are on disk. For
+    /// Redis, it waits until one copy is on disk and a replica has received it.
     pub(crate) async fn put(&mut self, key: &str, value: &Bytes, context: &mut Bytes) {
         match self {
             Self::Kvd(way) => {
@@ -77,7 +77,7 @@ impl Connection {
                     context: context.clone(),
                     ..Default::default()
                 };
-                let reply = way.send(&Request::Put(put)).await.expect("a put");
+                let reply = way.send(&Request::Put(put)).await.expect("put failed");
                 *context = reply.into_context();
             }
             Self::Etcd(grpc) => {
@@ -96,14 +96,14 @@ impl Connection {
         }
     }
 
-    /// Reads a value of so many bytes.
+    /// Reads a value and checks its size.
     pub(crate) async fn get(&mut self, key: &str, value_bytes: usize) {
         match self {
             Self::Kvd(way) => {
                 let (keyspace, key) = ("default".into(), key.to_owned().into());
                 let get = GetRequest { keyspace, key, ..Default::default() };
                 let Ok(Reply::Get(got)) = way.send(&Request::Get(get)).await else {
-                    panic!("a get fails")
+                    panic!("get failed")
                 };
                 assert_eq!(got.siblings[0].value.len(), value_bytes);
             }
@@ -127,23 +127,23 @@ async fn ask_etcd(
     path: &'static str,
     message: impl prost::Message + 'static,
 ) -> EtcdAnswer {
-    grpc.ready().await.expect("etcd is there");
+    grpc.ready().await.expect("the etcd channel is not ready");
     let (request, path) = (tonic::Request::new(message), PathAndQuery::from_static(path));
     let answer = grpc.unary(request, path, ProstCodec::default()).await;
-    answer.expect("etcd answers").into_inner()
+    answer.expect("the etcd request failed").into_inner()
 }
 
-/// The answer, which is of a known length unless it is an error.
+/// Sends a command to Redis and reads the response, which has a known length unless it is an error.
 async fn ask_redis(master: &mut TcpStream, ask: &[u8], length: usize) -> Vec<u8> {
-    master.write_all(ask).await.expect("redis listens");
+    master.write_all(ask).await.expect("failed to write to Redis");
     let mut answer = Vec::with_capacity(length);
     while answer.len() < length && !(answer.starts_with(b"-") && answer.ends_with(b"\n")) {
-        assert!(master.read_buf(&mut answer).await.expect("redis answers") > 0, "it hangs up");
+        assert!(master.read_buf(&mut answer).await.expect("failed to read from Redis") > 0, "Redis closed the connection");
     }
     answer
 }
 
-/// Which of three masters has a key: slots are dealt out in thirds.
+/// Returns the index of the master that owns a key. Each master has a third of the slots.
 fn master_of(key: &str) -> usize {
     match slot(key.as_bytes()) {
         0..=5460 => 0,
@@ -152,7 +152,7 @@ fn master_of(key: &str) -> usize {
     }
 }
 
-/// CRC-16/XMODEM of the key, as Redis Cluster's specification has it.
+/// Returns a key's hash slot, using CRC-16/XMODEM as the Redis Cluster specification defines.
 fn slot(key: &[u8]) -> u16 {
     let mut crc = 0u16;
     for byte in key {

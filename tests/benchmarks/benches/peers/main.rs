@@ -1,16 +1,20 @@
-//! kvd beside etcd and Redis Cluster, where these are installed: three servers each on this machine, 1 KiB values,
-//! the same closed loop in turn. Clients share a connection to each server where the protocol lets them (gRPC).
+//! Compares kvd with etcd and Redis Cluster, if they are installed. Each store runs three servers
+//! on this machine, and gets the same closed-loop load with 1 KiB values. Clients share one
+//! connection per server if the protocol allows it (gRPC).
 //!
-//! `cargo build --profile dist --workspace --features kvd/jemalloc && cargo bench --profile dist -p benchmarks --bench peers`
+//! `cargo build --profile dist --workspace --features kvd/jemalloc && cargo bench --profile dist -p
+//! benchmarks --bench peers`
 //!
-//! What is compared is not the same: kvd answers a put once two nodes of three have synced it, and a get by two;
-//! etcd likewise, in one order for all keys; Redis answers a put once a master has synced it and its replica has
-//! heard of it, and a get by the master alone. The column that holds on a shared machine is the last: processor
-//! time of all servers for an operation, as a ratio to etcd's in the same run.
+//! The stores give different guarantees. kvd acknowledges a put once two of three nodes have synced
+//! it, and reads from two. etcd does the same, with a single order across all keys. Redis
+//! acknowledges a put once a master has synced it and its replica has received it, and reads from
+//! the master alone. The last column is the most reliable on a shared machine: the CPU time of all
+//! servers per operation, relative to etcd's in the same run.
 //!
-//! Stores take turns of a second, `KVD_BENCH_SECONDS` each: the speed of a shared machine changes within seconds.
-//! kvd's clients are at another address than its nodes, as on other machines. `KVD_BENCH_BESIDE` names other builds
-//! of kvd that take turns too, separated by colons.
+//! The stores alternate in one-second rounds, for `KVD_BENCH_SECONDS` each, because the speed of a
+//! shared machine varies within seconds. kvd's clients use a different IP address than its nodes,
+//! as they would on separate machines. `KVD_BENCH_BESIDE` lists other kvd builds to include,
+//! separated by colons.
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 mod connection;
@@ -34,7 +38,7 @@ const PATIENCE: Duration = Duration::from_secs(5);
 
 const TURN: Duration = Duration::from_secs(1);
 
-/// Keys of each of the clients.
+/// The number of keys per client.
 const KEYS: usize = 100;
 
 /// One store with its clients.
@@ -44,7 +48,7 @@ struct Store {
     clients: Vec<Client>,
 }
 
-/// Asks for keys of its own, one after the other.
+/// A client that cycles through its own keys sequentially.
 struct Client {
     connection: Connection,
     number: usize,
@@ -67,7 +71,8 @@ impl Client {
         }
     }
 
-    /// Puts all its keys, so that they are there, and seen, before anything is measured.
+    /// Writes all of the client's keys, so that they exist and their contexts are known before
+    /// measurement starts.
     async fn fill(mut self) -> Self {
         let value = Bytes::from(random_bytes(VALUE_BYTES));
         for _ in 0..KEYS {
@@ -76,7 +81,7 @@ impl Client {
         self
     }
 
-    /// Asks until then; returns how long each took, microseconds.
+    /// Sends requests until `until`, and returns their latencies in microseconds.
     async fn work(mut self, is_put: bool, until: Instant, value: Bytes) -> (Self, Vec<u64>) {
         let mut latencies = Vec::new();
         while Instant::now() < until {
@@ -88,7 +93,7 @@ impl Client {
     }
 }
 
-/// What a line of the table is made of.
+/// The measurements for one table row.
 #[derive(Default)]
 struct Measured {
     took: Duration,
@@ -142,7 +147,7 @@ async fn kvd(cluster: &Cluster, name: &str, by_http: bool) -> Store {
             true => Way::open(address, true, &cluster.dial(), PATIENCE).await.unwrap(),
             false => Way::Grpc(shared[number % 3].clone()),
         };
-        // Keys of its own for each way.
+        // Use separate keys for each transport.
         let number = number + if by_http { AT_ONCE } else { 0 };
         clients.push(Client::new(number, Connection::Kvd(Box::new(way))));
     }
@@ -158,7 +163,7 @@ fn main() {
             own_address(node);
             node.program = Some(program.clone());
         });
-        settle(&cluster); // new nodes compare their copies at once, and then every ten minutes
+        settle(&cluster); // new nodes run anti-entropy immediately, and then every ten minutes
         (cluster, program.file_name().unwrap().display().to_string())
     };
     let builds: Vec<_> = programs().into_iter().map(start).collect();
@@ -166,11 +171,11 @@ fn main() {
     for (name, servers) in [("etcd", &etcd), ("Redis", &redis)] {
         match servers {
             Some(_) => {}
-            None => println!("{name} is not installed, and left out"),
+            None => println!("skipping {name}, which is not installed"),
         }
     }
     for address in etcd.iter().flat_map(|etcd| &etcd.addresses) {
-        eventually("etcd to answer", || std::net::TcpStream::connect(address).ok());
+        eventually("etcd to accept connections", || std::net::TcpStream::connect(address).ok());
     }
     builds[0].0.block_on(async {
         let mut stores = Vec::new();
@@ -197,9 +202,9 @@ fn main() {
             store.fill().await;
         }
         for store in &mut stores {
-            store.measure(true, AT_ONCE, &mut Measured::default()).await; // what a beginning costs is left out
+            store.measure(true, AT_ONCE, &mut Measured::default()).await; // warm-up, not reported
         }
-        println!("                        per second    p50 ms    p99 ms   CPU us/op   of etcd's");
+        println!("                        per second    p50 ms    p99 ms   CPU us/op    vs. etcd");
         for (is_put, at_once) in [(true, AT_ONCE), (false, AT_ONCE), (true, 1), (false, 1)] {
             let mut lines: Vec<_> = stores.iter().map(|it| (it.name.clone(), Measured::default())).collect();
             for _ in 0..turns {

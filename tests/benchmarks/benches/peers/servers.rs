@@ -1,5 +1,5 @@
-//! etcd and Redis Cluster on this machine: three servers each, on free ports of the loopback interface, in
-//! temporary directories. They end with the value that started them.
+//! Starts local etcd and Redis clusters on free loopback ports, in temporary directories. The
+//! processes are killed when their handle is dropped.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -7,16 +7,16 @@ use std::time::Duration;
 use tests::eventually;
 use tests::process::free_address;
 
-/// Processes of one store, with their files.
+/// The server processes of one store, and their data directory.
 pub(crate) struct Servers {
-    /// Where clients reach them.
+    /// The client addresses of the servers.
     pub(crate) addresses: Vec<String>,
     processes: Vec<Child>,
     _dir: tempfile::TempDir,
 }
 
 impl Servers {
-    /// Their process ids.
+    /// Returns the servers' process IDs.
     pub(crate) fn pids(&self) -> Vec<u32> {
         self.processes.iter().map(Child::id).collect()
     }
@@ -25,19 +25,19 @@ impl Servers {
 impl Drop for Servers {
     fn drop(&mut self) {
         for process in &mut self.processes {
-            let _ = process.kill(); // it may have ended by itself
+            let _ = process.kill(); // the process may already have exited
             let _ = process.wait();
         }
     }
 }
 
 fn begin(command: &mut Command, log: &Path) -> Child {
-    let log = std::fs::File::create(log).expect("a log file");
-    let errors = log.try_clone().expect("a second handle of it");
-    command.stdin(Stdio::null()).stdout(log).stderr(errors).spawn().expect("it starts")
+    let log = std::fs::File::create(log).expect("failed to create the log file");
+    let errors = log.try_clone().expect("failed to duplicate the log file handle");
+    command.stdin(Stdio::null()).stdout(log).stderr(errors).spawn().expect("failed to start the server")
 }
 
-/// Whether a program of this name is installed.
+/// Returns whether a program is in `PATH`.
 fn is_installed(name: &str) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
     std::env::split_paths(&path).any(|dir: PathBuf| dir.join(name).is_file())
@@ -47,12 +47,12 @@ fn port(address: &str) -> &str {
     address.rsplit_once(':').expect("an address has a port").1
 }
 
-/// Three members, as they come; nothing where `etcd` is not installed.
+/// Starts three etcd members with default settings. Returns `None` if `etcd` is not installed.
 pub(crate) fn etcd() -> Option<Servers> {
     if !is_installed("etcd") {
         return None;
     }
-    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     let members: Vec<(String, String)> = (0..3).map(|_| (free_address(), free_address())).collect();
     let all: Vec<String> =
         members.iter().enumerate().map(|(i, (_, peer))| format!("e{i}=http://{peer}")).collect();
@@ -71,18 +71,18 @@ pub(crate) fn etcd() -> Option<Servers> {
     Some(Servers { addresses, processes, _dir: dir })
 }
 
-/// Three masters with a replica each, every write synced to disk; nothing where Redis is not installed. The
-/// masters' addresses come first, in the order of their slots.
+/// Starts three Redis masters with one replica each, syncing every write to disk. Returns `None` if
+/// Redis is not installed. The masters' addresses come first, in slot order.
 pub(crate) fn redis() -> Option<Servers> {
     if !is_installed("redis-server") || !is_installed("redis-cli") {
         return None;
     }
-    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     let addresses: Vec<String> = (0..6).map(|_| free_address()).collect();
     let start = |address: &String| {
         let (port, bus) = (port(address), free_address());
         let home = dir.path().join(port);
-        std::fs::create_dir(&home).expect("a directory");
+        std::fs::create_dir(&home).expect("failed to create the Redis directory");
         let mut redis = Command::new("redis-server");
         redis
             .args(["--bind", "127.0.0.1", "--port", port, "--cluster-enabled", "yes"])
@@ -94,15 +94,15 @@ pub(crate) fn redis() -> Option<Servers> {
     let processes = addresses.iter().map(start).collect();
     let servers = Servers { addresses, processes, _dir: dir };
     for address in &servers.addresses {
-        eventually("redis to answer", || std::net::TcpStream::connect(address).ok());
+        eventually("Redis to accept connections", || std::net::TcpStream::connect(address).ok());
     }
     let made = Command::new("redis-cli")
         .args(["--cluster", "create"])
         .args(&servers.addresses)
         .args(["--cluster-replicas", "1", "--cluster-yes"])
         .output()
-        .expect("redis-cli starts");
+        .expect("failed to run redis-cli");
     assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stdout));
-    std::thread::sleep(Duration::from_secs(3)); // replicas copy what there is: nothing tells of the end
+    std::thread::sleep(Duration::from_secs(3)); // wait for the initial replica sync, whose end is not signalled
     Some(servers)
 }

@@ -74,7 +74,7 @@ impl Nginx {
 
 impl Drop for Nginx {
     fn drop(&mut self) {
-        let _ = self.child.kill(); // it may have exited
+        let _ = self.child.kill(); // the process may already have exited
         let _ = self.child.wait();
     }
 }
