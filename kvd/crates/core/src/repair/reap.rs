@@ -343,9 +343,9 @@ mod tests {
             assert!(!ripening.agreed(&key(name), Digest(7), 0, 10));
         }
         assert_eq!((ripening.len(), ripening.wants(&key("a"))), (2, true));
-        assert!(!ripening.wants(&key("c")), "no use asking");
+        assert!(!ripening.wants(&key("c")), "the tracker should be full");
         assert!(ripening.agreed(&key("a"), Digest(7), 10, 10));
-        assert!(!ripening.agreed(&key("c"), Digest(7), 10, 10), "there was no room");
+        assert!(!ripening.agreed(&key("c"), Digest(7), 10, 10), "the key should not have been tracked");
         ripening.forget(&key("a"));
         assert!(!ripening.agreed(&key("c"), Digest(7), 20, 10));
         assert!(ripening.agreed(&key("c"), Digest(7), 30, 10));

@@ -1,16 +1,17 @@
-//! Dotted version vectors (Preguiça et al., "Dotted Version Vectors", 2010): which writes a copy,
-//! or a client, has seen.
+//! Dotted version vectors (Preguiça et al., "Dotted Version Vectors", 2010), which record the
+//! writes that a copy or a client has seen.
 
 use crate::small_map::{SmallMap, SmallSet};
 use crate::version::hlc::Counter;
 use std::fmt;
 
-/// 64 random bits, minted by one incarnation of one node for one key, and used only while that
-/// node's own copy of the key has been continuously present.
+/// The identity under which a node versions its writes to one key. It is 64 random bits, generated
+/// by one incarnation of one node, and is used only while that node has continuously held its copy
+/// of the key.
 ///
-/// Why so narrow: a coordinator may claim to have seen all of an actor's earlier writes only while
-/// it still holds them. An actor that outlives its copy would cover writes that others still hold
-/// and destroy them (basho/riak_kv#679).
+/// The scope is this narrow because a coordinator may claim to have seen all of an actor's earlier
+/// writes only while it still holds them. An actor that outlived its copy would cover writes that
+/// other replicas still hold, and destroy them (basho/riak_kv#679).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Actor(pub u64);
 
@@ -20,12 +21,12 @@ impl fmt::Debug for Actor {
     }
 }
 
-/// Names one write. Minted once, ever.
+/// The unique identifier of one write. A dot is never generated twice.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Dot {
-    /// Who minted it.
+    /// The actor that coordinated the write.
     pub actor: Actor,
-    /// Above every counter that actor minted before.
+    /// The write's counter, which is greater than all earlier counters of that actor.
     pub counter: Counter,
 }
 
@@ -35,11 +36,12 @@ impl fmt::Debug for Dot {
     }
 }
 
-/// The writes someone has seen: all of an actor's up to a counter, and single dots beyond.
+/// A dotted version vector: all of each actor's writes up to a counter, plus individual dots beyond
+/// it.
 ///
-/// The single dots are what a writer saw of a write of its own: the write itself, but not what
-/// others had the same coordinator store just before. Without them, putting twice in a row would
-/// silently supersede a stranger's value.
+/// An individual dot records that a writer saw its own write, but not the writes that other clients
+/// sent through the same coordinator just before. Without these dots, two consecutive puts would
+/// silently supersede another client's value.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Clock {
     upto: SmallMap<Actor, Counter>,
@@ -47,76 +49,77 @@ pub struct Clock {
 }
 
 impl Clock {
-    /// Nothing seen.
+    /// Creates a clock that covers no writes.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Exactly these writes seen.
+    /// Creates a clock that covers exactly these writes.
     pub fn of_dots(dots: impl IntoIterator<Item = Dot>) -> Self {
         Self { upto: SmallMap::new(), dots: dots.into_iter().collect() }
     }
 
-    /// From parts, as decoded. Dots that `upto` covers are dropped.
+    /// Creates a clock from its decoded parts, dropping the dots that `upto` covers.
     pub fn from_parts(upto: SmallMap<Actor, Counter>, dots: SmallSet<Dot>) -> Self {
         let mut clock = Self { upto, dots };
         clock.drop_covered_dots();
         clock
     }
 
-    /// Every actor's counter up to which all is seen.
+    /// Returns the version vector: for each actor, the counter up to which all writes are covered.
     pub fn upto(&self) -> &SmallMap<Actor, Counter> {
         &self.upto
     }
 
-    /// The single dots seen beyond.
+    /// Returns the individual dots beyond the version vector.
     pub fn dots(&self) -> &SmallSet<Dot> {
         &self.dots
     }
 
-    /// Whether nothing was seen.
+    /// Returns whether the clock covers no writes.
     pub fn is_empty(&self) -> bool {
         self.upto.is_empty() && self.dots.is_empty()
     }
 
-    /// The number of entries: actors and single dots.
+    /// Returns the number of entries, counting both actors and individual dots.
     pub fn len(&self) -> usize {
         self.upto.len() + self.dots.len()
     }
 
-    /// Whether one write was seen, and nothing is known of those before it.
+    /// Returns whether the clock consists of exactly one individual dot.
     pub fn is_one_dot(&self) -> bool {
         self.upto.is_empty() && self.dots.len() == 1
     }
 
-    /// Whether the write named by `dot` was seen.
+    /// Returns whether the clock covers the write identified by `dot`.
     pub fn covers(&self, dot: Dot) -> bool {
         self.upto.get(&dot.actor).is_some_and(|upto| dot.counter <= *upto)
             || self.dots.contains(&dot)
     }
 
-    /// The greatest counter in it; zero when empty.
+    /// Returns the greatest counter in the clock, or zero if it is empty.
     pub fn newest(&self) -> Counter {
         let upto = self.upto.values().copied();
         upto.chain(self.dots.iter().map(|dot| dot.counter)).max().unwrap_or_default()
     }
 
-    /// Marks all of `dot.actor`'s writes up to `dot` as seen. Only the actor's own node may: it
-    /// alone knows that it holds, or saw superseded, every earlier one.
+    /// Extends the clock to cover all of `dot.actor`'s writes up to `dot`. Only the actor's own
+    /// node may do this, because only it knows that it holds, or saw superseded, every earlier
+    /// write.
     pub fn advance(&mut self, dot: Dot) {
         let upto = self.upto.or_default(dot.actor);
         *upto = dot.counter.max(*upto);
         self.drop_covered_dots();
     }
 
-    /// Marks one write as seen.
+    /// Extends the clock to cover one write.
     pub fn add_dot(&mut self, dot: Dot) {
         if !self.covers(dot) {
             self.dots.insert(dot);
         }
     }
 
-    /// All that either has seen.
+    /// Extends the clock to cover every write that `other` covers.
     pub fn join(&mut self, other: &Self) {
         for (&actor, &counter) in &other.upto {
             let upto = self.upto.or_default(actor);
@@ -132,7 +135,7 @@ impl Clock {
     }
 }
 
-/// `a1b2…:1700000000000.3` for each actor, `+` before single dots.
+/// Formats each actor's entry as `a1b2…:1700000000000.3`, with a `+` before individual dots.
 impl fmt::Display for Clock {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut sep = "";

@@ -1,10 +1,11 @@
-//! Copies that move while requests go on, layouts that change on both sides of splits: a simulated
-//! cluster around the code that decides. No strict get may miss what was acknowledged before it,
-//! nothing may be lost, and once all is healed it has to come to an end.
+//! Simulates rebalancing under load, with layout changes on both sides of network partitions. No
+//! strict get may miss a write that was acknowledged before it began, no data may be lost, and the
+//! cluster must settle once all faults are healed.
 //!
-//! A run is a seed. `KVD_SIM_RUNS=…` has so many made of strict keyspaces and as many of linearizable
-//! ones, `KVD_SIM_SEED=…` replays one and says what happened in it. Most is gained in a release build:
-//! `cargo test --release -p kvd-core --test simulation transitions`.
+//! Each run is determined by a seed. `KVD_SIM_RUNS=…` sets the number of runs for strict keyspaces
+//! and, separately, for linearizable ones. `KVD_SIM_SEED=…` replays one run and prints its trace if
+//! it fails. A release build covers many more runs: `cargo test --release -p kvd-core --test
+//! simulation transitions`.
 
 use crate::cluster::{Bug, Counts, Setting, first_layout, run};
 use kvd_core::placement::history::History;
@@ -17,25 +18,26 @@ const SETTINGS: [Setting; 6] = [
     Setting { n: 3, w: 1, r: 3, members: 5, agrees: false },
     Setting { n: 5, w: 3, r: 3, members: 5, agrees: false },
     Setting { n: 2, w: 2, r: 1, members: 5, agrees: false },
-    // Of one copy each, a fifth node has the ring cut finer.
+    // With N=1, a fifth node would cause the partitions to be split.
     Setting { n: 1, w: 1, r: 1, members: 4, agrees: false },
 ];
 
-/// Linearizable keyspaces.
+/// The settings for linearizable keyspaces.
 const REGISTERS: [Setting; 3] = [
     Setting { n: 3, w: 2, r: 2, members: 5, agrees: true },
     Setting { n: 5, w: 3, r: 3, members: 5, agrees: true },
     Setting { n: 2, w: 2, r: 2, members: 4, agrees: true },
 ];
 
-/// Runs of all settings together: many in a build that is quick.
+/// The total number of runs across all settings. It is higher in optimized builds.
 const RUNS: u64 = if cfg!(debug_assertions) { 1_500 } else { 100_000 };
 
-/// Runs of a setting within which a planted bug has to be caught: the rarest is by one in thousands.
+/// The number of runs per setting within which an injected bug must be detected. The rarest bug
+/// appears once in thousands of runs.
 const BUG_RUNS: u64 = 20_000;
 
-/// Every planted bug, with the setting and the seed that caught it last: so that is quick to see again.
-/// Whatever changes what a seed does makes the test search anew, and name another.
+/// Each injected bug, with the setting and seed that last detected it, so that the test is fast. If
+/// a code change alters what the seed does, the test searches again and prints a new one.
 const BUGS: [(Bug, usize, u64); 7] = [
     (Bug::ReadBeforeSync, 4, 16),
     (Bug::WriteOnlyNew, 4, 2),
@@ -46,7 +48,7 @@ const BUGS: [(Bug, usize, u64); 7] = [
     (Bug::LevelWithEnough, 4, 535),
 ];
 
-/// The same of linearizable keyspaces.
+/// Each injected bug for linearizable keyspaces, with the setting and seed that last detected it.
 const REGISTER_BUGS: [(Bug, usize, u64); 2] =
     [(Bug::WriteOnlyNew, 0, 38), (Bug::ForgetfulVote, 0, 5899)];
 
@@ -54,7 +56,7 @@ fn from_environment(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().unwrap())
 }
 
-/// The seeds to run.
+/// Returns the seeds to run for a setting.
 fn seeds(setting: Setting) -> std::ops::Range<u64> {
     let of_its_kind = if setting.agrees { REGISTERS.len() } else { SETTINGS.len() } as u64;
     let runs = RUNS / SETTINGS.len() as u64;
@@ -126,8 +128,8 @@ fn registers_of_2_hold_up() {
     holds_up(REGISTERS[2]);
 }
 
-/// Were it not so, the others would prove nothing. With R=1 a read has nothing to hide behind: these
-/// settings come first.
+/// Verifies that the simulation can detect bugs, without which the other tests would prove nothing.
+/// Settings with R=1 are tried first, because a single stale replica then causes a stale read.
 #[test]
 fn every_planted_bug_is_caught() {
     are_caught(&BUGS, [4, 1, 0, 2, 3].map(|at| (at, SETTINGS[at])));
@@ -150,10 +152,10 @@ fn are_caught<const N: usize>(bugs: &[(Bug, usize, u64)], settings: [(usize, Set
         let caught = firsts.iter().find_map(|(at, first)| {
             (0..BUG_RUNS).find(|seed| fails(first, *seed)).map(|seed| (*at, seed))
         });
-        println!("{bug:?} is caught by another setting and seed now: {caught:?}");
+        println!("{bug:?} is now detected by a different setting and seed: {caught:?}");
         if caught.is_none() {
             missed.push(bug);
         }
     }
-    assert!(missed.is_empty(), "not caught: {missed:?}");
+    assert!(missed.is_empty(), "injected bugs were not detected: {missed:?}");
 }

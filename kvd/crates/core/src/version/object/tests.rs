@@ -114,7 +114,7 @@ fn a_retry_through_another_coordinator_shows_one_value() {
     assert_eq!(values(n1.copy()), [b"v"]);
     let shown = n1.copy().live(0)[0].0;
     n1.put(Some(n1.copy().context_of(shown)), "w", 10);
-    assert_eq!(values(n1.copy()), [b"w"], "the context of the one shown covers its twin");
+    assert_eq!(values(n1.copy()), [b"w"], "the context of the returned value should cover its duplicate");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! A client's write, and how its coordinator applies it to its own copy.
+//! Client writes, and how the coordinator applies them to its own copy.
 
 use super::encoding::SIBLING_BYTES;
 use super::{Mine, OBJECT_BYTES_MAX, Object, Rank, Record, SIBLINGS_MAX, Scope, Seen};
@@ -14,18 +14,19 @@ pub const EXPIRED_KEPT: usize = 16;
 /// The number of expired values that a key keeps if too few replicas responded.
 pub const EXPIRED_MAX: usize = 1024;
 
-/// A client's write.
+/// A put, delete, increment or touch that the coordinator is to apply.
 #[derive(Clone, Debug)]
 pub struct Intent {
     /// The kind of write.
     pub action: Action,
-    /// What the writer has seen. `None` on a delete: whatever the coordinating replica holds.
+    /// The writer's causal context. For a delete, `None` covers everything that the coordinating
+    /// replica stores.
     pub context: Option<Seen>,
-    /// The value or tombstone. An add and a touch use only its request ID and expiry.
+    /// The value or tombstone. Increments and touches use only its request ID and expiry time.
     pub record: Record,
-    /// Whether every member of the cluster understands object metadata.
+    /// Whether every member of the cluster supports object metadata.
     pub uses_metadata: bool,
-    /// What the coordinator read from the replicas for this write.
+    /// The result of the coordinator's read of the replicas before this write, if it made one.
     pub read: Option<Box<ReplicaRead>>,
 }
 
@@ -36,32 +37,35 @@ pub enum Action {
     Write,
     /// An increment by this amount.
     Add(i64),
-    /// A change of the expiry.
+    /// A change of the expiry time.
     Touch,
 }
 
 /// The result of reading a key's replicas before a write.
 #[derive(Clone, Debug)]
 pub struct ReplicaRead {
-    /// The merged copies.
+    /// The merge of the replicas' copies.
     pub merged: Object,
-    /// How many replicas contributed.
+    /// Indicates whether enough replicas responded for the read to include all touches.
     pub coverage: ReadCoverage,
 }
 
-/// Which touches a read is certain to have seen.
+/// Indicates which touches a read is certain to have seen.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ReadCoverage {
-    /// Every replica responded. That includes all touches, because a replica coordinates each one.
+    /// Every replica responded. The read includes all touches, because a replica coordinates each
+    /// one.
     All,
-    /// More than N - W replicas responded. That includes the touches that W replicas acknowledged.
+    /// More than N - W replicas responded. The read includes every touch that W replicas
+    /// acknowledged.
     Quorum,
-    /// Too few replicas responded to be certain.
+    /// Too few replicas responded to guarantee that the read includes every acknowledged touch.
     Partial,
 }
 
 impl ReadCoverage {
-    /// The coverage of a read to which `responded` of `replicas` responded, given the write quorum.
+    /// Returns the coverage of a read to which `responded` of `replicas` replicas responded, given
+    /// the write quorum.
     pub fn of(responded: usize, replicas: usize, w: u8) -> Self {
         match responded {
             _ if responded >= replicas => Self::All,
@@ -72,25 +76,26 @@ impl ReadCoverage {
 }
 
 impl Intent {
-    /// A put or delete in a cluster that does not use object metadata.
+    /// Creates a put or delete for a cluster that does not use object metadata.
     pub fn new(context: Option<Clock>, record: Record) -> Self {
         let context = context.map(Seen::from);
         Self { action: Action::Write, context, record, uses_metadata: false, read: None }
     }
 
-    /// Whether the coordinator must read the replicas first, whatever its own copy holds.
+    /// Returns whether the coordinator must read the replicas first, regardless of what its own
+    /// copy holds.
     pub fn needs_read(&self) -> bool {
         let is_abridged = self.context.as_ref().is_some_and(Seen::is_abridged);
         self.action != Action::Write || (is_abridged && self.record.rank.is_none())
     }
 
-    /// The memory that it occupies, approximately.
+    /// Returns the approximate memory use of the write, in bytes.
     pub fn size(&self) -> usize {
         let value = self.record.value.as_ref().map_or(0, |value| value.stored().len());
         value + self.read.as_ref().map_or(0, |read| read.merged.encoded_len())
     }
 
-    /// The coordinator's copy, merged with what it read from the replicas.
+    /// Returns the coordinator's copy, merged with what it read from the replicas.
     pub(super) fn base(&self, local: Option<Object>) -> Object {
         let mut object = local.unwrap_or_default();
         if let Some(read) = &self.read {
@@ -100,12 +105,12 @@ impl Intent {
     }
 }
 
-/// What minting a dot needs from outside.
+/// The node state, time and randomness needed to generate a dot.
 #[derive(Debug)]
 pub struct Minter<'a> {
     /// The node's incarnation.
     pub incarnation: Incarnation,
-    /// The node's counters.
+    /// The node's hybrid logical clock.
     pub clock: &'a mut HybridClock,
     /// The wall clock, in Unix milliseconds.
     pub now_ms: u64,
@@ -113,19 +118,20 @@ pub struct Minter<'a> {
     pub fresh_actor: Actor,
 }
 
-/// A client write, applied at its coordinator.
+/// The result of applying a client write at its coordinator.
 #[derive(Debug)]
 pub struct Coordinated {
     /// The object to store here and send to the other replicas.
     pub object: Object,
-    /// The write's dot. For a retry it is that of the first attempt, and for a touch that of the value.
+    /// The write's dot. For a retry, this is the dot of the first attempt; for a touch, it is the
+    /// dot of the touched value.
     pub dot: Dot,
-    /// To be persisted with the object.
+    /// A new clock ceiling that must be persisted with the object, if any.
     pub ceiling: Option<Counter>,
 }
 
 impl Coordinated {
-    /// The context to return to the client.
+    /// Returns the causal context for the response to the client.
     pub fn context(&self, intent: &Intent, now_ms: u64) -> Seen {
         let nothing = Clock::new();
         let before = intent.context.as_ref().map_or(&nothing, |seen| &seen.clock);
@@ -137,27 +143,27 @@ impl Coordinated {
     }
 }
 
-/// Why a client write was refused. Nothing was changed.
+/// The reason a client write was rejected. The object is unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WriteRefused {
-    /// The key already has as many siblings as a client may leave.
-    #[error("the key would have {0} concurrent values, at most {SIBLINGS_MAX} are allowed")]
+    /// The write would exceed the maximum number of siblings.
+    #[error("the key would have {0} concurrent values, exceeding the limit of {SIBLINGS_MAX}")]
     TooManySiblings(usize),
-    /// All siblings together would be too large.
+    /// The total size of the siblings would exceed the limit.
     #[error(
-        "the key's values would take {0} bytes together, at most {OBJECT_BYTES_MAX} are allowed"
+        "the key's values would total {0} bytes, exceeding the limit of {OBJECT_BYTES_MAX}"
     )]
     TooLarge(usize),
-    /// There is nothing to add to.
-    #[error("its value is not a 64-bit integer, or the sum would overflow")]
+    /// The value cannot be incremented, because it is not an integer or the sum would overflow.
+    #[error("the value is not a 64-bit integer, or the sum would overflow")]
     NoNumber,
-    /// A touch found this many values.
-    #[error("a touch needs exactly one value, and the key has {0}")]
+    /// A touch requires exactly one value, but the key has this many.
+    #[error("a touch requires exactly one value, but the key has {0}")]
     NotOneValue(usize),
-    /// The context does not identify the increments that its holder saw any more.
+    /// The context no longer identifies the increments that its holder saw.
     #[error("the counter was compacted or changed too much since the context was issued")]
     StaleContext,
-    /// The key has as many expired values as it may keep.
+    /// The key has reached the maximum number of expired values.
     #[error(
         "the key has {EXPIRED_MAX} expired values, which cannot be removed while its other replicas \
          are unreachable"
@@ -182,7 +188,8 @@ impl Object {
         if let Some(dot) = object.already_holds(intent) {
             return Ok(Coordinated { object, dot, ceiling: None });
         }
-        // A node that recreated this keyspace may not know yet that it is last-write-wins.
+        // The coordinating node may not know yet that a concurrent creation made this keyspace
+        // last-write-wins.
         let above = || object.newest().map(|(held, _)| Rank::now(now_ms, Some(held)));
         if let Some(rank) = intent.record.rank.or_else(above) {
             let (dot, ceiling) = object.mint(minter, Counter::default());
@@ -196,14 +203,16 @@ impl Object {
         object.remove_dead(intent, now_ms)?;
         object.check_limits(&intent.record, before, now_ms)?;
 
-        // Only what is stored mints: a ceiling that went with a refusal would be lost.
+        // Generate the dot only after all checks pass, because a new clock ceiling would be lost if
+        // the write were then rejected.
         let (dot, ceiling) = object.mint(minter, seen);
         object.siblings.insert(dot, intent.record.clone());
         object.clock.advance(dot);
         Ok(Coordinated { object, dot, ceiling })
     }
 
-    /// A new dot of this replica's actor, above `seen`, and the clock ceiling to persist with it.
+    /// Generates a dot for this replica's actor with a counter above `seen`. Also returns the clock
+    /// ceiling to persist with it, if any.
     pub(super) fn mint(&mut self, minter: Minter<'_>, seen: Counter) -> (Dot, Option<Counter>) {
         let Minter { incarnation, clock, now_ms, fresh_actor } = minter;
         let mine = self.mine.filter(|mine| mine.incarnation == incarnation);
@@ -212,7 +221,7 @@ impl Object {
         (Dot { actor: mine.actor, counter }, ceiling)
     }
 
-    /// The dot of an earlier attempt of the same write that is still a sibling here.
+    /// Returns the dot of an earlier attempt of the same write, if it is still a sibling.
     fn already_holds(&self, intent: &Intent) -> Option<Dot> {
         let request = intent.record.request;
         self.siblings
@@ -240,7 +249,8 @@ impl Object {
         if kept >= EXPIRED_MAX && intent.action == Action::Write && intent.record.value.is_some() {
             return Err(WriteRefused::TooManyExpired);
         }
-        // The oldest stay: a replica that has been unreachable since then can have touched only those.
+        // Keep the oldest values, because a replica that has long been unreachable can have touched
+        // only those.
         expired.sort_by_key(|dot| dot.counter);
         let removed: BTreeSet<Dot> = expired.into_iter().skip(kept).collect();
         self.siblings.retain(|dot, record| record.value.is_some() && !removed.contains(dot));
@@ -248,7 +258,8 @@ impl Object {
         Ok(())
     }
 
-    /// Whether `new` may join these siblings. A tombstone always may.
+    /// Checks that adding `new` stays within the sibling and size limits. A tombstone is always
+    /// allowed.
     fn check_limits(
         &self,
         new: &Record,

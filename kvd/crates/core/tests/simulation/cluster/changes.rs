@@ -1,9 +1,9 @@
-//! What operators commit, anywhere and at any moment.
+//! Random layout changes that operators commit on any node at any time.
 
 use super::*;
 use kvd_core::placement::layout::Change;
 
-/// N, W and R that a keyspace may be given: W-writes meet R-reads.
+/// The (N, W, R) settings that a keyspace may be given. All satisfy R + W > N.
 const QUORUMS: [(u8, u8, u8); 15] = [
     (2, 2, 1),
     (2, 1, 2),
@@ -39,7 +39,7 @@ impl Sim {
     fn commit(&mut self, at: usize, changes: &[Change], before: Option<&Layout>) -> bool {
         let history = Arc::clone(&self.nodes[at].history);
         let base = before.map(|before| (before.members(), before.tables()));
-        // The note makes two of one kind two layouts.
+        // The note gives otherwise identical changes distinct layout IDs.
         let note = vec![at as u8, self.commits_left as u8];
         let Ok(child) = history.head().changed(changes, note, base) else { return false };
         if self.is_at_risk(&child) || self.removes_too_many(&child) {
@@ -53,9 +53,9 @@ impl Sim {
         true
     }
 
-    /// Whether the dead could be all who have a write under it.
+    /// Returns whether dead nodes could make up a whole write quorum in the child layout.
     fn is_at_risk(&self, child: &Layout) -> bool {
-        let keyspace = child.keyspace_by_id(self.keyspace).expect("it is never dropped");
+        let keyspace = child.keyspace_by_id(self.keyspace).expect("the keyspace should never be dropped");
         self.keys.iter().any(|token| {
             let row = child.replicas(keyspace.n, child.partition_of(*token));
             let dead = row.filter(|member| self.nodes[node_of(member.uid)].is_dead).count();
@@ -63,14 +63,15 @@ impl Sim {
         })
     }
 
-    /// Whether with what others remove hardly anybody would be left: of nobody there is no layout.
+    /// Returns whether fewer than two members would remain after merging with concurrent removals.
+    /// A layout needs at least one member.
     fn removes_too_many(&self, child: &Layout) -> bool {
         let layouts = || self.nodes.iter().flat_map(|node| node.history.layouts());
         let is_gone = |uid: Uid| layouts().any(|layout| layout.removed().contains_key(&uid));
         child.members().iter().filter(|member| !is_gone(member.uid)).count() < 2
     }
 
-    /// One that nobody has had as a member.
+    /// Returns a random node that has never been a member.
     fn spare(&mut self) -> Option<Member> {
         let is_new = |at: &usize| {
             let had = |node: &Node| {
@@ -102,10 +103,11 @@ impl Sim {
         }
     }
 
-    /// One dies, and is removed as lost.
+    /// Kills a node and removes it as lost.
     ///
-    /// By somebody who knows what it knew: else another may have a copy from it alone, for a change
-    /// that the remaining replicas never heard of, and miss what they acknowledge without it.
+    /// The removing node must know every layout that the dead node knew. Otherwise another node
+    /// could have copied its data only from the dead node, for a change that the remaining replicas
+    /// never learned of, and would miss the writes that they acknowledge later.
     fn lose(&mut self, at: usize) {
         let Some(victim) = self.someone(at).filter(|victim| *victim != uid(at)) else { return };
         if self.nodes.iter().any(|node| node.is_dead || !node.registers.has_vote()) {
@@ -118,7 +120,7 @@ impl Sim {
         }
         self.nodes[dying].is_dead = true;
         let change = [Change::Remove { uid: victim, lost: true }];
-        // Now and then what is lost with it is accepted.
+        // Occasionally accept the resulting data loss.
         let loses = self.too_many_dead();
         let is_allowed = !loses || (!self.is_linearizable() && self.rng.one_in(4));
         if !is_allowed || !self.commit(at, &change, None) {
@@ -127,7 +129,8 @@ impl Sim {
         }
         self.has_lost_data |= loses;
         for key in 0..KEYS {
-            // What has only reached who is a replica by a change that the others have yet to hear of, they miss.
+            // A write is lost if it reached only nodes that are replicas under a change that the
+            // others have not learned of.
             let configs = self.nodes[at].history.configs(self.keyspace, self.keys[key]);
             let is_read = |one: &usize| configs.iter().any(|it| it.members.contains(&uid(*one)));
             let alive = (0..NODES).filter(|one| !self.nodes[*one].is_dead && is_read(one));
@@ -151,8 +154,8 @@ impl Sim {
 
     fn set_quorum(&mut self, at: usize) {
         let now = self.nodes[at].history.head().keyspace_by_id(self.keyspace);
-        let now = now.expect("it is never dropped").clone();
-        // Rather than N, R and W.
+        let now = now.expect("the keyspace should never be dropped").clone();
+        // Sometimes change only R and W instead of N.
         let same_n = self.rng.one_in(3);
         let fits = |it: &&(u8, u8, u8)| (it.0 == now.n) != same_n && *it != &(now.n, now.w, now.r);
         let majority = |n: u8| (n, n / 2 + 1, n / 2 + 1);
@@ -164,7 +167,7 @@ impl Sim {
         self.commit(at, &[Change::SetKeyspace(Keyspace { n, w, r, ..now })], None);
     }
 
-    /// Undoes a change under way: back to where copies were.
+    /// Reverts a change in progress, restoring the previous placement.
     fn cancel(&mut self, at: usize) {
         let history = Arc::clone(&self.nodes[at].history);
         let of_one = |layout: &&Arc<Layout>| layout.parents().len() == 1;
@@ -184,7 +187,7 @@ impl Sim {
             }
         }
         let policy = |layout: &Layout| {
-            let policy = layout.keyspace_by_id(self.keyspace).expect("it is never dropped");
+            let policy = layout.keyspace_by_id(self.keyspace).expect("the keyspace should never be dropped");
             Keyspace { stamp: 0, ..policy.clone() }
         };
         if policy(before) != policy(of_op) {

@@ -1,16 +1,17 @@
-//! A cluster without clock, disk and network, around the code that decides: its nodes have real
-//! histories, and its requests are driven by the real machines, as the daemon drives them.
+//! A simulated cluster without real clocks, disks or a network. Its nodes use real layout
+//! histories, and its requests use the real state machines, driven as the daemon drives them.
 //!
-//! A run is a seed. One step at a time, one of the things that may happen happens: a message of
-//! those on their way arrives, twice, or never; a node crashes, links are cut, somebody commits a
-//! change, puts, gets, or works on what the layouts want. A key's copy is a set of writes, a bit
-//! each, that only grows; it is on disk once stored, as a history is once it has grown.
+//! Each run is determined by a seed. Every step performs one random event: an in-flight message is
+//! delivered, duplicated or lost; a node crashes; the network is partitioned; an operator commits a
+//! change; a client puts or gets; or a node performs a rebalancing step. A copy of a key is a bit
+//! set of writes that only grows. Copies and layout histories are durable as soon as they are
+//! updated.
 //!
-//! After that everything is healed, and has to settle with nothing lost.
+//! At the end, all faults are healed, and the cluster must settle without losing data.
 
 mod changes;
 mod moves;
-/// Judges what clients of linearizable keys were told.
+/// The linearizability checker for client histories.
 #[path = "../../../../../../tests/src/check/linearizability.rs"]
 #[allow(dead_code, unreachable_pub, reason = "it is a module of another crate too")]
 mod one_order;
@@ -30,77 +31,77 @@ use requests::Op;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Nodes there are.
+/// The number of simulated nodes.
 const NODES: usize = 8;
 
-/// Keys of a run.
+/// The number of keys in a run.
 const KEYS: usize = 2;
 
-/// Writes of a run at most: a bit each.
+/// The maximum number of writes in a run, limited by one bit per write.
 const WRITES_MAX: usize = 64;
 
-/// Steps of a run before everything is healed.
+/// The number of steps before all faults are healed.
 const STEPS: usize = 500;
 
-/// Rounds of everybody's work within which a healed cluster has to be settled.
+/// The number of work rounds within which a healed cluster must settle.
 const ROUNDS_MAX: usize = 60;
 
-/// N, W and R of the keyspace at first, and who there is.
+/// The initial replication settings and size of the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Setting {
-    /// Copies.
+    /// The replication factor.
     pub(crate) n: u8,
-    /// Acknowledgements of a write.
+    /// The write quorum.
     pub(crate) w: u8,
-    /// Answers of a read.
+    /// The read quorum.
     pub(crate) r: u8,
-    /// Nodes that are members.
+    /// The initial number of members.
     pub(crate) members: usize,
     /// Whether the keyspace is linearizable.
     pub(crate) agrees: bool,
 }
 
-/// A mistake that the simulated shell makes.
+/// A bug that is deliberately injected into the simulated daemon.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Bug {
-    /// A get reads the newest config, whether it is readable or not.
+    /// A get reads from the newest config even if it is not readable yet.
     ReadBeforeSync,
-    /// A put goes to the newest config alone.
+    /// A put goes only to the newest config.
     WriteOnlyNew,
-    /// Nobody closes, and yet writers leave out what a readable config is above of.
+    /// No replica closes a config, but writers still skip configs that a readable one supersedes.
     NoClose,
-    /// A node gives up its copies while it is still read under the config it had them for.
+    /// A node drops its copies while it still serves reads under their config.
     DropBeforeRefusing,
-    /// A replica acknowledges the write of a coordinator that does not know all configs.
+    /// A replica acknowledges a write from a coordinator that does not know all configs.
     StaleAccepted,
-    /// A fallback's copy counts in a strict write.
+    /// A fallback's copy counts toward the quorum of a strict write.
     SloppyCounted,
-    /// A new copy is level with as many replicas as together have what the keyspace's W acknowledged,
-    /// and misses what a request had fewer acknowledge.
+    /// A new replica synchronizes with only N-W+1 replicas, and so misses writes that were
+    /// acknowledged with a smaller W.
     LevelWithEnough,
-    /// A node that lost its data votes at once.
+    /// A node that lost its data takes part in quorums immediately.
     ForgetfulVote,
 }
 
-/// What a run comes to, if not to a failure.
+/// The statistics of a successful run.
 #[derive(Clone, Copy, Default, Debug)]
 pub(crate) struct Counts {
-    /// Writes acknowledged.
+    /// The number of acknowledged writes.
     pub(crate) acked: u64,
-    /// Gets answered.
+    /// The number of successful gets.
     pub(crate) read: u64,
-    /// Of those, gets of a key with several configs.
+    /// The number of successful gets of a key that had several configs.
     pub(crate) read_moving: u64,
-    /// Changes committed.
+    /// The number of committed changes.
     pub(crate) commits: u64,
-    /// Layouts gone beyond by the end, merges among them.
+    /// The number of layouts superseded by the end of the run, including merges.
     pub(crate) layouts: u64,
-    /// Copies given up.
+    /// The number of copies dropped after a handoff.
     pub(crate) given_up: u64,
 }
 
 impl Counts {
-    /// The sum.
+    /// Adds the statistics of another run.
     pub(crate) fn add(&mut self, other: &Self) {
         self.acked += other.acked;
         self.read += other.read;
@@ -111,20 +112,21 @@ impl Counts {
     }
 }
 
-/// How a run fails.
+/// The reason a run failed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Failure {
-    /// A strict get missed what had been acknowledged, or got, before it began.
+    /// A strict get missed a write that was acknowledged, or returned by another get, before it
+    /// began.
     Stale(String),
-    /// An acknowledged write is not where it should be after healing.
+    /// An acknowledged write is missing from too many replicas after healing.
     Lost(String),
-    /// Healed, and yet a request is not served.
+    /// A request failed after all faults were healed.
     Refused(String),
-    /// Healed, it does not come to an end.
+    /// The cluster did not settle after all faults were healed.
     Stuck(String),
 }
 
-/// Chance, as a seed determines it (SplitMix64).
+/// A seeded SplitMix64 random number generator.
 pub(crate) struct Rng(u64);
 
 impl Rng {
@@ -136,7 +138,7 @@ impl Rng {
         z ^ (z >> 31)
     }
 
-    /// Less than `end`, which is not 0.
+    /// Returns a random number less than `end`, which must not be 0.
     fn below(&mut self, end: usize) -> usize {
         (self.bits() % end as u64) as usize
     }
@@ -156,30 +158,31 @@ impl Rng {
     }
 }
 
-/// A set of writes.
+/// A set of writes, with one bit per write.
 type Held = u64;
 
 struct Node {
     is_up: bool,
-    /// Never up again, and removed as lost.
+    /// Whether the node has failed permanently and was removed as lost.
     is_dead: bool,
     history: Arc<History>,
     copies: Vec<Held>,
     registers: registers::Registers,
-    /// Copies kept for others. No strict get sees them.
+    /// The hints held for other nodes. Strict gets never read them.
     hints: Vec<Held>,
     sync: Option<moves::Sync>,
     giving: Option<moves::Giving>,
 }
 
-/// What a put knows of the layouts: the newest, and those that began the sets it goes to.
+/// The layouts that a write's coordinator knows: its newest layout and the origins of the replica
+/// sets that it writes to.
 type Known = (LayoutId, Arc<[LayoutId]>);
 
 #[derive(Clone)]
 struct Envelope {
     from: usize,
     to: usize,
-    /// How often the sender had been started.
+    /// The sender's start count.
     starts: u64,
     body: Body,
 }
@@ -187,7 +190,7 @@ struct Envelope {
 #[derive(Clone)]
 enum Body {
     Gossip(Arc<History>),
-    /// A put's object, or a repair's.
+    /// Stores the object of a put or a read repair.
     Store {
         op: u64,
         key: usize,
@@ -208,7 +211,7 @@ enum Body {
         key: usize,
         under: LayoutId,
     },
-    /// `None`: refused.
+    /// The response to a read. `copy` is `None` if the replica rejected it.
     Copy {
         op: u64,
         copy: Option<Held>,
@@ -216,7 +219,7 @@ enum Body {
     Compare(moves::Compare),
     Compared {
         compare: moves::Compare,
-        /// `None`: refused.
+        /// The replica's copy, or `None` if it rejected the request.
         copy: Option<moves::Copy>,
     },
     Rescue {
@@ -228,7 +231,8 @@ enum Body {
         giving: u64,
         copy: moves::Copy,
     },
-    /// To itself once it has looked whether it may.
+    /// A Paxos request. An acceptor also sends it to itself to simulate a delay between validation
+    /// and storage.
     Ask {
         op: u64,
         it: registers::Question,
@@ -247,12 +251,12 @@ enum Body {
         op: u64,
         copy: Option<Register>,
     },
-    /// What was decided without it.
+    /// A state that was decided without the receiver.
     Learn {
         key: usize,
         register: Register,
     },
-    /// From one that lost its data.
+    /// An anti-entropy request from a node that lost its data.
     Repair {
         key: usize,
         register: Register,
@@ -264,58 +268,60 @@ enum Body {
         under: LayoutId,
         through: u64,
     },
-    /// To itself: removes what is there.
+    /// A message from a node to itself that drops its copy after a handoff.
     Drop {
         giving: u64,
     },
 }
 
-/// One run.
+/// The state of one simulation run.
 pub(crate) struct Sim {
     rng: Rng,
     bug: Option<Bug>,
     keyspace: KeyspaceId,
     keys: Vec<Token>,
     nodes: Vec<Node>,
-    /// Nodes in the same group reach each other.
+    /// The network partition of each node. Nodes in the same group can reach each other.
     group: Vec<u8>,
     net: Vec<Envelope>,
     ops: BTreeMap<u64, Op>,
     next_id: u64,
     proposals: BTreeMap<u64, registers::Proposal>,
     requests: Vec<registers::Request>,
-    /// Of each key, names of writes that clients have seen, and what each left.
+    /// For each key, the versions that clients have seen and the state that each one left.
     contexts: Vec<Vec<(Dot, one_order::State)>>,
-    /// Grows with whatever clients ask and are told.
+    /// A logical clock that advances with every client request and response.
     now: u64,
-    /// Of each key, the writes acknowledged so far.
+    /// For each key, the writes acknowledged so far.
     acked: Vec<Held>,
-    /// Of each write, how many acknowledgements it asked for, if it said.
+    /// For each write, the W that the request specified, if any.
     asked: Vec<Option<u8>>,
-    /// Of each key, the writes that only a dead node had.
+    /// For each key, the writes that only a dead node had.
     gone: Vec<Held>,
-    /// Of each key, what gets have returned that no later one may miss.
+    /// For each key, the writes that gets have returned and that no later get may miss.
     seen: Vec<Held>,
-    /// One that is away for long is taken to be dead.
+    /// Whether unreachable nodes are treated as dead during synchronization.
     takes_for_dead: bool,
-    /// One was, so that what fewer than W acknowledged may be missed while it is away.
+    /// Whether a live node was treated as dead, so that writes with a reduced W may be missed while
+    /// it is unreachable.
     has_missed: bool,
     commits_left: usize,
-    /// The greater, the longer nodes know different things.
+    /// The inverse probability of gossiping. Higher values keep the nodes' histories different for
+    /// longer.
     gossips_one_in: usize,
-    /// One that is told nothing of layouts unless it asks, if there is such a node.
+    /// The node, if any, that learns about layouts only when it asks for them.
     deaf: usize,
-    /// Whether what one get returned the next may not miss: `KVD_SIM_MONO`.
+    /// Whether to check that reads are monotonic. Set by `KVD_SIM_MONO`.
     monotonic: bool,
     healed: bool,
-    /// An operator has removed the last who had something.
+    /// Whether an operator has removed the last node that held some write.
     has_lost_data: bool,
     counts: Counts,
     failure: Option<Failure>,
     trace: Option<Vec<String>>,
 }
 
-/// The first layout of a setting: planned once.
+/// Returns the initial layout for a cluster. Callers plan it once and reuse it for all seeds.
 pub(crate) fn first_layout(setting: Setting) -> Layout {
     let Setting { n, w, r, members, agrees } = setting;
     let default = Keyspace {
@@ -355,7 +361,7 @@ fn node_of(uid: Uid) -> usize {
     (uid.0 - 1) as usize
 }
 
-/// Runs `seed`; with `traced`, says what happened.
+/// Runs the simulation with `seed`. If `traced` is set, also returns a trace of the events.
 pub(crate) fn run(
     first: &Arc<History>,
     seed: u64,
@@ -372,8 +378,8 @@ pub(crate) fn run(
     if sim.failure.is_none() && sim.is_linearizable() {
         sim.check_order();
     }
-    // What a bug is to be caught by is what clients see: that it may end in no settled layout is
-    // another matter.
+    // An injected bug must be detected through client-visible behavior, so skip the check that the
+    // cluster settles.
     if sim.failure.is_none() && bug.is_none() {
         sim.heal();
     }
@@ -397,7 +403,7 @@ impl Sim {
             sync: None,
             giving: None,
         };
-        // Of different partitions: the first bit is the key's number.
+        // Put the keys in different partitions by using the key's number as the token's first bit.
         let mut token = |key: usize| {
             let any = u128::from(rng.bits()) << 64 | u128::from(rng.bits());
             Token((key as u128) << 127 | any >> 1)
@@ -412,7 +418,7 @@ impl Sim {
             monotonic: std::env::var("KVD_SIM_MONO").is_ok(),
             rng,
             bug,
-            keyspace: *first.head().keyspaces().keys().next().expect("there is one"),
+            keyspace: *first.head().keyspaces().keys().next().expect("the layout should have a keyspace"),
             nodes: (0..NODES).map(|_| node()).collect(),
             group: vec![0; NODES],
             net: Vec::new(),
@@ -444,7 +450,8 @@ impl Sim {
 
     fn fails(&mut self, failure: Failure) {
         self.note(|_| format!("{failure:?}"));
-        // What is on lost nodes alone is lost by right; that it goes on is not too much to ask.
+        // Losing data that only lost nodes held is expected, but the cluster must still make
+        // progress.
         let is_of_data = matches!(failure, Failure::Stale(_) | Failure::Lost(_));
         let by_right = is_of_data && (self.has_lost_data || self.too_many_dead());
         if self.failure.is_none() && !by_right {
@@ -465,7 +472,7 @@ impl Sim {
         self.nodes[from].is_up && self.nodes[to].is_up && self.group[from] == self.group[to]
     }
 
-    /// Nodes that are up and have a part in the cluster, as they know.
+    /// Returns the nodes that are up and, according to their own history, belong to the cluster.
     fn acting(&self) -> Vec<usize> {
         (0..NODES).filter(|at| self.nodes[*at].is_up && self.is_member(*at)).collect()
     }
@@ -478,10 +485,10 @@ impl Sim {
     fn key_of(&self, history: &History, partition: u32) -> usize {
         let bits = history.bits();
         let key = (0..KEYS).find(|key| self.keys[*key].partition(bits) == partition);
-        key.expect("only partitions of keys are asked for")
+        key.expect("the partition should contain a simulated key")
     }
 
-    // === what may happen ===
+    // === Random events ===
 
     fn step(&mut self) {
         match self.rng.below(100) {
@@ -508,12 +515,12 @@ impl Sim {
         if self.net.is_empty() {
             return self.work_somewhere();
         }
-        // The oldest, or any.
+        // Deliver the oldest message or a random one.
         let at = if self.rng.one_in(3) { 0 } else { self.rng.below(self.net.len()) };
         let envelope = self.net.remove(at);
         let is_own = envelope.from == envelope.to;
         if !is_own && self.rng.one_in(30) {
-            return; // lost
+            return; // the message is lost
         }
         if !is_own && self.rng.one_in(30) {
             self.net.push(envelope.clone());
@@ -577,7 +584,7 @@ impl Sim {
         }
     }
 
-    /// Grows what a node knows, on its disk.
+    /// Merges another history into a node's durable history.
     fn learn(&mut self, at: usize, other: &Arc<History>) {
         let ours = &self.nodes[at].history;
         if Arc::ptr_eq(ours, other) || **ours == **other {
@@ -595,7 +602,8 @@ impl Sim {
         self.note(|sim| format!("n{at} knows {}", sim.show(&sim.nodes[at].history)));
     }
 
-    /// Both know what either does; says whether they could speak.
+    /// Merges the histories of two nodes in both directions. Returns whether the nodes could
+    /// communicate.
     fn exchange(&mut self, one: usize, other: usize) -> bool {
         if one == other {
             return true;
@@ -615,7 +623,8 @@ impl Sim {
     }
 
     fn cut(&mut self) {
-        // Where nobody is taken to be dead, a cut has to end for anything to get on.
+        // If unreachable nodes are not treated as dead, partitions must heal for transitions to
+        // make progress.
         let heals = !self.takes_for_dead && self.rng.one_in(2);
         let sides = if heals { 1 } else { 1 + self.rng.below(3) };
         for at in 0..NODES {
@@ -633,7 +642,7 @@ impl Sim {
         }
     }
 
-    /// What a node had in memory is gone.
+    /// Discards a node's in-memory state.
     fn forget(&mut self, at: usize) {
         self.ops.retain(|_, op| op.at != at);
         self.proposals.retain(|_, it| it.at != at);
@@ -645,16 +654,16 @@ impl Sim {
         let down: Vec<usize> =
             (0..NODES).filter(|at| !self.nodes[*at].is_up && !self.nodes[*at].is_dead).collect();
         if let Some(at) = self.rng.pick(&down) {
-            self.note(|_| format!("n{at} is back"));
+            self.note(|_| format!("n{at} restarts"));
             self.nodes[at].is_up = true;
             self.nodes[at].registers.starts[at] += u64::from(self.is_linearizable());
         }
     }
 
-    // === healing ===
+    // === Healing ===
 
     fn heal(&mut self) {
-        self.note(|_| "all is healed".into());
+        self.note(|_| "all faults are healed".into());
         self.healed = true;
         self.group = vec![0; NODES];
         self.nodes.iter_mut().for_each(|node| node.is_up = !node.is_dead);
@@ -695,10 +704,10 @@ impl Sim {
     fn round(&mut self) {
         let acting = self.acting();
         for at in &acting {
-            let other = self.rng.pick(&acting).expect("somebody acts");
+            let other = self.rng.pick(&acting).expect("at least one node should be active");
             self.exchange(*at, other);
         }
-        // A node that is new, or that all others have left behind, is told by whoever knows it.
+        // A node that is new or has fallen behind receives the layouts from a node that knows it.
         for to in 0..NODES {
             let knows = |from: &usize| {
                 let layouts = self.nodes[*from].history.layouts();
@@ -719,7 +728,8 @@ impl Sim {
         self.drain();
     }
 
-    /// Once all who act know the same, whatever is under way, a put and a get are served.
+    /// Checks that a put and a get succeed once all active nodes have the same history, even during
+    /// a transition.
     fn serves(&mut self) {
         let acting = self.acting();
         let known = |at: &usize| &self.nodes[*at].history;
@@ -727,8 +737,8 @@ impl Sim {
         if self.failure.is_some() || acting.iter().any(|at| known(at) != known(first)) {
             return;
         }
-        // A node that is dead for good stays a member if one side changed it after the other had removed
-        // it. Whoever needs it is not served, and rightly so.
+        // A dead node remains a member if one side changed it after the other removed it. Requests
+        // that need that node are expected to fail.
         let votes = |at: usize| self.nodes[at].registers.has_vote();
         let acts = |uid: &Uid| acting.contains(&node_of(*uid)) && votes(node_of(*uid));
         let is_whole = |key: usize| {
@@ -767,13 +777,13 @@ impl Sim {
         self.end_what_waits();
     }
 
-    /// Whether all members know the same, and nothing is under way.
+    /// Returns whether all members have the same settled history.
     fn is_level(&self) -> bool {
         let up = self.nodes.iter().filter(|node| node.is_up).map(|node| &node.history);
-        // Who was removed and has left may never hear how it ended.
+        // A node that was removed and has left may never learn the final layout.
         let newest = up.max_by_key(|history| (history.is_settled(), history.head().depth()));
-        let newest = newest.expect("somebody is up");
-        // A removal as lost may have been undone by who did not know of it.
+        let newest = newest.expect("at least one node should be up");
+        // A concurrent change may have reverted the removal of a dead node.
         let level = |member: &Member| {
             let node = &self.nodes[node_of(member.uid)];
             let votes = node.registers.has_vote();
@@ -783,7 +793,7 @@ impl Sim {
         newest.head().members().iter().all(level) && newest.is_settled()
     }
 
-    /// Everything acknowledged is on every replica.
+    /// Checks that every read quorum includes every acknowledged write.
     fn check_copies(&mut self) {
         let Some(at) = self.acting().into_iter().max_by_key(|at| {
             let head = self.nodes[*at].history.head();
@@ -796,7 +806,7 @@ impl Sim {
             history.settled().values().map(|it| it.past.len() as u64).sum::<u64>();
         for key in 0..KEYS {
             let config = history.configs(self.keyspace, self.keys[key]).remove(0);
-            // Whichever R are asked, one of them has it.
+            // Any R replicas must include one that has the write.
             let acked = self.acked[key] & !self.gone[key];
             for write in (0..WRITES_MAX).filter(|write| acked >> write & 1 == 1) {
                 let copy = |uid: &Uid| self.nodes[node_of(*uid)].copies[key];
@@ -815,7 +825,8 @@ impl Sim {
         }
     }
 
-    /// Whether so many replicas of a config are lost that what they alone had may be.
+    /// Returns whether some config has at least W dead replicas, so that acknowledged writes may be
+    /// lost.
     fn too_many_dead(&self) -> bool {
         let dead = |uid: &&Uid| self.nodes[node_of(**uid)].is_dead;
         let mut seen: BTreeSet<*const History> = BTreeSet::new();
@@ -830,7 +841,7 @@ impl Sim {
         })
     }
 
-    // === in words ===
+    // === Formatting ===
 
     fn show(&self, history: &History) -> String {
         let name = |id: LayoutId| format!("{id}")[..4].to_string();
@@ -849,8 +860,8 @@ impl Sim {
                     nodes(&config.members),
                     config.w,
                     config.r,
-                    if config.flipped { " flipped" } else { "" },
-                    if config.certified { " certified" } else { "" },
+                    if config.flipped { " readable" } else { "" },
+                    if config.certified { " retired" } else { "" },
                     nodes(&config.synced),
                     nodes(&config.closed),
                     if config.lost.is_empty() {

@@ -1,4 +1,4 @@
-//! What a node does for the layouts; see `kvd/crates/maintenance/src/rebalance`.
+//! A node's rebalancing steps, modelled on `kvd/crates/maintenance/src/rebalance`.
 
 use super::*;
 use kvd_core::paxos::Ballot;
@@ -6,41 +6,41 @@ use kvd_core::placement::history::SyncTask;
 use kvd_core::placement::partners::{Standing, partners};
 use std::fmt;
 
-/// Comparisons under way.
+/// A node's synchronization tasks in progress.
 pub(super) struct Sync {
     id: u64,
-    /// What to do, and who is still to be compared with.
+    /// The tasks, each with the partners that it still has to synchronize with.
     tasks: Vec<(SyncTask, BTreeSet<Uid>)>,
 }
 
-/// What a replica has of a key.
+/// One replica's copy of a key.
 #[derive(Clone)]
 pub(super) struct Copy {
     writes: Held,
     register: Register,
-    /// It has promised no ballot of a later time.
+    /// An upper bound on the time of every ballot that the replica has promised.
     through: u64,
 }
 
 impl fmt::Debug for Copy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (taken, promised) = (self.register.taken(), self.register.promised());
-        write!(f, "{:b} taken {} promised {}", self.writes, taken.time, promised.time)
+        write!(f, "{:b} accepted {} promised {}", self.writes, taken.time, promised.time)
     }
 }
 
-/// How far a comparison is.
+/// The stage of a synchronization between two replicas.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Stage {
-    /// Both are to have the same.
+    /// The replicas exchange their copies.
     Copies,
-    /// What the other has promised is told; of registers alone.
+    /// The partner reports its highest promise. Used only for registers.
     Promises,
-    /// Nothing was closed meanwhile.
+    /// The partner confirms that it has not closed the config in the meantime.
     Still,
 }
 
-/// One message of a comparison.
+/// One synchronization request.
 #[derive(Clone, Debug)]
 pub(super) struct Compare {
     pub(super) sync: u64,
@@ -48,20 +48,20 @@ pub(super) struct Compare {
     pub(super) key: usize,
     pub(super) origin: LayoutId,
     pub(super) under: LayoutId,
-    /// What the asker has.
+    /// The requester's copy.
     pub(super) copy: Copy,
     pub(super) stage: Stage,
-    /// Who is asked is known to have lost its data.
+    /// Whether the requester knows that the partner lost its data.
     pub(super) is_lossy: bool,
 }
 
-/// Copies about to be given up.
+/// The handoff of a copy that a node is about to drop.
 pub(super) struct Giving {
     id: u64,
     key: usize,
-    /// What was there then.
+    /// The accepted ballot when the handoff started.
     taken: Ballot,
-    /// Who does not have them yet.
+    /// The new replicas that have not confirmed the copy yet.
     unlike: BTreeSet<usize>,
 }
 
@@ -73,20 +73,20 @@ impl Sim {
         }
     }
 
-    /// What a node has of a key.
+    /// Returns a node's copy of a key.
     pub(super) fn copy(&self, at: usize, key: usize) -> Copy {
         let node = &self.nodes[at];
         let (register, through) = (node.registers.keys[key].clone(), node.registers.through());
         Copy { writes: node.copies[key], register, through }
     }
 
-    /// Merges another's copy.
+    /// Merges another node's copy into this node's.
     pub(super) fn take_in(&mut self, at: usize, key: usize, copy: &Copy) {
         self.nodes[at].copies[key] |= copy.writes;
         self.nodes[at].registers.keys[key].learn(&copy.register);
     }
 
-    /// One look at what there is to do.
+    /// Performs one round of a node's rebalancing work.
     pub(super) fn work(&mut self, at: usize) {
         let me = uid(at);
         self.regain_vote(at);
@@ -96,7 +96,7 @@ impl Sim {
         {
             self.grow(at, next);
         }
-        // One that hangs is begun anew some time.
+        // Occasionally restart a synchronization, in case it is stuck.
         if self.nodes[at].sync.is_none() || self.rng.one_in(4) {
             self.begin_sync(at);
         }
@@ -151,7 +151,7 @@ impl Sim {
         self.end_sync(at);
     }
 
-    /// With whom of these a node compares; `None`: not yet.
+    /// Selects the candidates that a node synchronizes with, or returns `None` if it must wait.
     fn partners(&mut self, at: usize, candidates: &[Uid], needed: usize) -> Option<Vec<Uid>> {
         let mut candidates: Vec<(Uid, Standing)> =
             candidates.iter().map(|uid| (*uid, self.standing(at, node_of(*uid)))).collect();
@@ -170,7 +170,7 @@ impl Sim {
                 Standing::Lossy
             }
             () if self.reaches(at, other) => Standing::There,
-            // What it alone has is missed until it is back.
+            // Writes that only this node has are missed until it is reachable again.
             () if self.takes_for_dead => {
                 self.has_missed = true;
                 Standing::Dead
@@ -202,7 +202,7 @@ impl Sim {
         self.is_level_with(at, from, compare);
     }
 
-    /// A comparison is over.
+    /// Records that the synchronization with one partner is complete.
     pub(super) fn is_level_with(&mut self, at: usize, with: usize, compare: &Compare) {
         let sync = self.nodes[at].sync.as_mut().filter(|sync| sync.id == compare.sync);
         if let Some(sync) = sync {
@@ -211,7 +211,7 @@ impl Sim {
         }
     }
 
-    /// Marks what is level.
+    /// Marks the completed tasks as synced in the node's history.
     fn end_sync(&mut self, at: usize) {
         let Some(sync) = self.nodes[at].sync.as_mut() else { return };
         let is_done = |(_, unlike): &(SyncTask, BTreeSet<Uid>)| unlike.is_empty();
@@ -226,9 +226,9 @@ impl Sim {
         }
     }
 
-    // === giving up ===
+    // === Dropping copies ===
 
-    /// Whether a bug has it close nothing.
+    /// Returns whether an injected bug prevents the node from closing configs.
     fn leaves_open(&self, at: usize) -> bool {
         match self.bug {
             Some(Bug::NoClose) => true,
@@ -242,7 +242,7 @@ impl Sim {
         let part = self.keys[key].partition(history.bits());
         if self.bug == Some(Bug::DropBeforeRefusing) {
             let configs = history.configs(self.keyspace, self.keys[key]);
-            let newest = configs.last().expect("the keyspace is there");
+            let newest = configs.last().expect("the keyspace should have a config");
             return newest.flipped && !newest.members.contains(&uid(at));
         }
         !history.holds(uid(at), self.keyspace, part)
@@ -253,7 +253,7 @@ impl Sim {
         let foreign = |key: &usize| self.holds(at, *key) && self.is_foreign(at, *key);
         let Some(key) = (0..KEYS).find(foreign) else { return };
         let configs = self.nodes[at].history.configs(self.keyspace, self.keys[key]);
-        let newest = configs.last().expect("the keyspace is there");
+        let newest = configs.last().expect("the keyspace should have a config");
         let (heirs, needed) = (newest.members.clone(), newest.write_quorum(newest.w).into());
         let Some(heirs) = self.partners(at, &heirs, needed) else { return };
         let heirs: BTreeSet<usize> = heirs.into_iter().map(node_of).collect();
@@ -265,7 +265,7 @@ impl Sim {
             Some(Giving { id, key, taken: copy.register.taken(), unlike: heirs });
     }
 
-    /// Whether a node has anything of a key.
+    /// Returns whether a node has any data for a key.
     fn holds(&self, at: usize, key: usize) -> bool {
         let node = &self.nodes[at];
         node.copies[key] != 0 || node.registers.keys[key] != Register::default()
@@ -288,18 +288,18 @@ impl Sim {
     pub(super) fn drop_copies(&mut self, at: usize, giving: u64) {
         let Some(under_way) = self.nodes[at].giving.take_if(|it| it.id == giving) else { return };
         let key = under_way.key;
-        // It may have become a replica again while it was comparing.
+        // The node may have become a replica again during the handoff.
         let has_changed = self.nodes[at].registers.keys[key].taken() != under_way.taken;
         if !self.is_foreign(at, key) || has_changed {
             return;
         }
-        self.note(|sim| format!("n{at} gives up k{key} {:b}", sim.nodes[at].copies[key]));
+        self.note(|sim| format!("n{at} drops k{key} {:b}", sim.nodes[at].copies[key]));
         self.nodes[at].copies[key] = 0;
         self.nodes[at].registers.give_up(key);
         self.counts.given_up += 1;
     }
 
-    /// Says that it has nothing left, if so.
+    /// Records that a leaving node has handed off all its data, if it has.
     fn leave(&mut self, at: usize) {
         let (me, history) = (uid(at), &self.nodes[at].history);
         let leaves = history.head().member(me).is_none() && !history.has_left(me);

@@ -1,5 +1,6 @@
-//! Keys of a linearizable keyspace: requests driven as `kvd/crates/coordinator/src/register` drives them, replicas
-//! that answer as `kvd/crates/cluster/src/replica/acceptor.rs` has them, and nodes that lose their data.
+//! Simulates a linearizable keyspace, including nodes that lose their data. Requests are modelled
+//! on `kvd/crates/coordinator/src/register`, and acceptors on
+//! `kvd/crates/cluster/src/replica/acceptor.rs`.
 
 mod proposals;
 
@@ -18,38 +19,40 @@ use kvd_core::version::object::Record;
 use kvd_core::version::vector::Clock;
 use proposals::{Last, Task};
 
-/// Requests of clients in a run at most: a key remembers the last one of 64 clients.
+/// The maximum number of client requests in a run. It is below the 64 clients whose last request a
+/// register records.
 const REQUESTS_MAX: usize = 60;
 
-/// Who promised, and how often it had been started then.
+/// The replicas that promised, each with its start count at the time.
 type Promises = BTreeMap<Uid, u64>;
 
-/// What a node has of linearizable keys, and what it knows for them.
+/// A node's registers and its other Paxos state.
 #[derive(Default)]
 pub(super) struct Registers {
     pub(super) keys: Vec<Register>,
-    /// It promises nothing up to this time.
+    /// The node promises no ballot at or before this time.
     floor: u64,
-    /// It has promised nothing later.
+    /// An upper bound on the time of every ballot that the node has promised.
     through: u64,
-    /// How often each node was started, as far as it has heard.
+    /// The start count of each node, as far as this node knows.
     pub(super) starts: [u64; NODES],
-    /// It lost its data: with whom it has compared which keys since, under which layout.
+    /// Set after the node lost its data: for each peer, the layout under which it has synchronized
+    /// and a bit set of the keys.
     lost: Option<BTreeMap<Uid, (LayoutId, u32)>>,
-    /// Not on disk.
+    /// The last decision for each key, which is kept only in memory.
     last: Vec<Option<Last>>,
 }
 
-/// What a client asked for, and what it was told.
+/// A client request and its result.
 pub(super) struct Request {
     key: usize,
     change: Change,
     step: Step,
-    /// It was told that nothing was sent to anybody.
+    /// Whether the client was told that the request was not applied.
     is_void: bool,
 }
 
-/// A question to a replica.
+/// A Paxos request to an acceptor.
 #[derive(Clone)]
 pub(super) struct Question {
     asker: usize,
@@ -57,19 +60,20 @@ pub(super) struct Question {
     ask: Ask,
     known: Known,
     promises: Promises,
-    /// The replica has looked whether it may, and is about to store it.
+    /// Whether the acceptor has validated the request and is about to store it.
     is_checked: bool,
 }
 
-/// What it answers.
+/// An acceptor's response.
 #[derive(Clone, Debug)]
 pub(super) enum Said {
-    /// It has done so. What it had taken before, and how often it was started.
+    /// The request succeeded. Contains the previously accepted state and the acceptor's start
+    /// count.
     Done(Register, u64),
     Refused(Refused),
-    /// It cannot.
+    /// The acceptor cannot serve the request.
     Failed,
-    /// The proposer does not know all sets of replicas.
+    /// The proposer does not know all replica sets.
     Stale,
 }
 
@@ -92,7 +96,7 @@ impl Registers {
         self.through
     }
 
-    /// What was in memory is gone.
+    /// Discards the state that is kept only in memory.
     pub(super) fn forget(&mut self) {
         self.last.fill_with(|| None);
     }
@@ -108,7 +112,7 @@ impl Sim {
         self.keyspace.is_linearizable()
     }
 
-    /// Whether a message is of its sender's last life, as far as the receiver has heard.
+    /// Returns whether a message is from the latest start of its sender that the receiver knows.
     pub(super) fn is_of_this_life(&mut self, (from, to): (usize, usize), starts: u64) -> bool {
         let known = &mut self.nodes[to].registers.starts[from];
         *known = starts.max(*known);
@@ -120,19 +124,19 @@ impl Sim {
         self.now
     }
 
-    /// Some clocks are ahead.
+    /// Returns a ballot above `above`. Some nodes' clocks are ahead of others.
     fn ballot_above(&mut self, at: usize, above: Ballot) -> Ballot {
         let ahead_ms = [0, 5, 1000][at % 3];
         Ballot::above(above, self.now / 8 + ahead_ms, self.rng.bits())
     }
 
-    // === clients ===
+    // === Clients ===
 
     pub(super) fn read_register(&mut self, at: usize, key: usize) {
         self.ask_for(at, key, Change::read(), (Found::Whatever, None));
     }
 
-    /// One request after the other is answered, since nobody gets in its way.
+    /// Checks that a read and a write succeed when they run one at a time without contention.
     pub(super) fn serves_registers(&mut self) {
         let acting = self.acting();
         for reads in [true, false] {
@@ -150,11 +154,11 @@ impl Sim {
         let is_answered = self.requests.last().is_none_or(|it| it.step.answered.is_some());
         if self.failure.is_none() && !is_answered {
             let number = self.requests.len() - 1;
-            self.fails(Failure::Refused(format!("request {number} is not answered")));
+            self.fails(Failure::Refused(format!("request {number} received no response")));
         }
     }
 
-    /// Healed, everybody is told what is there; and that fits all that was told before.
+    /// Reads every key on every node after healing, and checks that the results are linearizable.
     pub(super) fn read_registers(&mut self) {
         for key in 0..KEYS {
             for at in self.acting() {
@@ -167,7 +171,7 @@ impl Sim {
         }
     }
 
-    /// Somebody changes a key, or tries again what got no answer.
+    /// Starts a random write, or retries one that received no response.
     pub(super) fn write_register(&mut self, at: usize, key: usize) {
         if self.rng.one_in(3) && self.try_again(at) {
             return;
@@ -202,7 +206,7 @@ impl Sim {
         }
         let number = self.requests.len();
         let step = Step { asked: self.now(), answered: None, found, left };
-        self.note(|_| format!("n{at} is asked for request {number}: k{key} {step:?}"));
+        self.note(|_| format!("n{at} receives request {number}: k{key} {step:?}"));
         self.requests.push(Request { key, change: change.clone(), step, is_void: false });
         self.set_out((at, key), change, Task::Request(number));
     }
@@ -216,7 +220,7 @@ impl Sim {
         };
         let open: Vec<usize> = (0..self.requests.len()).filter(is_open).collect();
         let Some(number) = self.rng.pick(&open) else { return false };
-        self.note(|_| format!("n{at} is asked for request {number} again"));
+        self.note(|_| format!("n{at} receives a retry of request {number}"));
         let request = &mut self.requests[number];
         request.change.attempt = Attempt::Retry;
         let (key, change) = (request.key, request.change.clone());
@@ -237,7 +241,7 @@ impl Sim {
             }
             Done::Read => register.name().map(|name| (name, None)), // there was nothing to delete
             Done::Otherwise => {
-                // A retry repeats a recorded refusal, which the current value need not explain.
+                // A retry repeats a recorded rejection, which need not match the current value.
                 step.found = match (step.found, &request.change.condition) {
                     (Found::This(None), Condition::Unchanged(_)) => Found::This(there),
                     (Found::This(expected), _) if expected == there => Found::Not(expected),
@@ -246,7 +250,7 @@ impl Sim {
                 step.left = None;
                 None
             }
-            Done::Added(..) | Done::NoNumber => unreachable!("nobody adds anything"),
+            Done::Added(..) | Done::NoNumber => unreachable!("the simulation sends no increments"),
             Done::Forgotten | Done::Fenced => {
                 step.answered = None;
                 return;
@@ -260,7 +264,7 @@ impl Sim {
         self.note(|_| format!("request {number}: {done:?}, {there:?}"));
     }
 
-    /// Whether all that clients were told can have happened in one order.
+    /// Checks that the client history of every key is linearizable.
     pub(super) fn check_order(&mut self) {
         for key in 0..KEYS {
             let counts = |it: &&Request| {
@@ -270,14 +274,15 @@ impl Sim {
             let steps: Vec<Step> =
                 self.requests.iter().filter(counts).map(|it| it.step.clone()).collect();
             if let Err(stuck) = one_order(&steps) {
-                return self.fails(Failure::Stale(format!("k{key}: none of {stuck:?} can follow")));
+                return self.fails(Failure::Stale(format!("k{key} is not linearizable: none of {stuck:?} can be ordered next")));
             }
         }
     }
 
-    // === replicas ===
+    // === Acceptors ===
 
-    /// See `kvd/crates/cluster/src/replica/acceptor.rs`: it looks whether it may before it stores anything, and afterwards.
+    /// Handles a Paxos request. Like `kvd/crates/cluster/src/replica/acceptor.rs`, it validates the
+    /// request both before and after storing it.
     pub(super) fn asked(&mut self, to: usize, op: u64, mut it: Question) {
         let asker = it.asker;
         let mut covers = self.covers(to, it.key, &it.known);
@@ -299,7 +304,7 @@ impl Sim {
             () => None,
         };
         if let Some(said) = no {
-            self.note(|_| format!("n{to} does not answer op {op}: {said:?}"));
+            self.note(|_| format!("n{to} rejects op {op}: {said:?}"));
             return self.send(to, asker, Body::Told { op, is_take, said });
         }
         if !it.is_checked && self.rng.one_in(4) {
@@ -317,11 +322,11 @@ impl Sim {
             Err(refused) => Said::Refused(refused),
         };
         let said = if is_stale { Said::Stale } else { said };
-        self.note(|_| format!("n{to} answers op {op}, take {is_take}: {said:?}"));
+        self.note(|_| format!("n{to} responds to op {op}, accept={is_take}: {said:?}"));
         self.send(to, asker, Body::Told { op, is_take, said });
     }
 
-    /// What it has taken, if it may be read under that layout.
+    /// Returns a replica's accepted state, if it may serve reads under that layout.
     pub(super) fn look(
         &mut self,
         (from, to): (usize, usize),
@@ -334,7 +339,7 @@ impl Sim {
         (may && votes).then(|| ours.keys[key].clone())
     }
 
-    /// What was decided without it.
+    /// Applies a state that was decided without this replica.
     pub(super) fn learn_register(&mut self, to: usize, key: usize, register: &Register) {
         let (keyspace, token) = (self.keyspace, self.keys[key]);
         if !self.nodes[to].history.is_foreign(uid(to), keyspace, token) {
@@ -342,9 +347,10 @@ impl Sim {
         }
     }
 
-    // === comparisons ===
+    // === Synchronization ===
 
-    /// Half of a comparison is over: what has to be the same is, or is brought to it.
+    /// Handles a synchronization response for a register. Continues to the next stage once the
+    /// local copy is up to date, running a Paxos round first if necessary.
     pub(super) fn registers_compared(
         &mut self,
         at: usize,
@@ -377,9 +383,10 @@ impl Sim {
         self.send(at, with, Body::Compare(Compare { stage, ..compare.clone() }));
     }
 
-    // === losing data ===
+    // === Data loss ===
 
-    /// One node has nothing any more, and is given the layouts by another. One at a time: more is a loss for good.
+    /// Wipes a node and gives it another node's layouts. Only one node is wiped at a time, because
+    /// wiping more could lose data permanently.
     pub(super) fn lose_data(&mut self) {
         let is_whole = |node: &Node| !node.is_dead && node.registers.has_vote();
         let acting = self.acting();
@@ -397,10 +404,10 @@ impl Sim {
         let mut registers = Registers { lost: Some(BTreeMap::new()), ..Registers::new() };
         registers.starts[at] = node.registers.starts[at] + 1;
         (node.registers, node.history) = (registers, history);
-        self.note(|_| format!("n{at} loses its data, and is told of the layouts by n{from}"));
+        self.note(|_| format!("n{at} loses its data and receives the layouts from n{from}"));
     }
 
-    /// Compares with all others, to vote again.
+    /// Synchronizes a wiped node with all other nodes, so that it can take part in quorums again.
     pub(super) fn regain_vote(&mut self, at: usize) {
         let history = Arc::clone(&self.nodes[at].history);
         let Some(compared) = &self.nodes[at].registers.lost else { return };
@@ -408,7 +415,7 @@ impl Sim {
         let is_level = |it: &(&Uid, &(LayoutId, u32))| *it.1 == (under, all);
         let matched = compared.iter().filter(is_level).map(|(uid, _)| *uid).collect();
         if read_eligibility::is_level(&history, uid(at), &matched) {
-            self.note(|_| format!("n{at} votes again"));
+            self.note(|_| format!("n{at} counts toward quorums again"));
             self.nodes[at].registers.lost = None;
             return;
         }
@@ -420,14 +427,14 @@ impl Sim {
         }
     }
 
-    /// A node that lost its data compares with this one.
+    /// Handles an anti-entropy request from a node that lost its data.
     pub(super) fn repair(
         &mut self,
         (from, to): (usize, usize),
         key: usize,
         (register, under): (&Register, LayoutId),
     ) {
-        // They link anew, and tell each other of the layouts.
+        // The nodes reconnect and exchange layouts.
         if !self.exchange(to, from) {
             return;
         }

@@ -1,10 +1,11 @@
-//! What a node answers as a replica; see `kvd/crates/cluster/src/replica/handlers.rs`.
+//! The simulated replica request handlers, modelled on
+//! `kvd/crates/cluster/src/replica/handlers.rs`.
 
 use super::*;
 use kvd_core::placement::history::Coverage;
 
 impl Sim {
-    /// Stores, and then sees whether the write may count.
+    /// Stores a write and then checks whether it may count toward the quorum.
     pub(super) fn store(
         &mut self,
         (from, to): (usize, usize),
@@ -18,7 +19,7 @@ impl Sim {
             covers = self.covers(to, key, &known);
         }
         let is_stale = covers != Coverage::Known && self.bug != Some(Bug::StaleAccepted);
-        self.note(|_| format!("n{to} stores k{key} {copy:b} of n{from}, op {op}: {covers:?}"));
+        self.note(|_| format!("n{to} stores k{key} {copy:b} from n{from}, op {op}: {covers:?}"));
         self.send(to, from, Body::Stored { op, is_stale });
     }
 
@@ -26,7 +27,7 @@ impl Sim {
         self.nodes[at].history.covers((known.0, &known.1), self.keyspace, self.keys[key])
     }
 
-    /// Its copy, if it is a replica of that layout's config still.
+    /// Responds with the replica's copy, if it still serves reads under that layout's config.
     pub(super) fn read(
         &mut self,
         (from, to): (usize, usize),
@@ -35,7 +36,7 @@ impl Sim {
         under: LayoutId,
     ) {
         let copy = self.copy_under((from, to), key, under);
-        self.note(|_| format!("n{to} is read k{key} by n{from}, op {op}: {copy:?}"));
+        self.note(|_| format!("n{to} serves a read of k{key} to n{from}, op {op}: {copy:?}"));
         self.send(to, from, Body::Copy { op, copy });
     }
 
@@ -56,7 +57,8 @@ impl Sim {
         self.nodes[at].history.may_read(uid(at), under, self.keyspace, self.keys[key])
     }
 
-    /// Half of a comparison: see `moves::may_compare`, which is asked before and after.
+    /// Handles a synchronization request. As in the daemon, the replica's eligibility as a sync
+    /// source is checked both before and after the transfer.
     pub(super) fn compare(&mut self, (from, to): (usize, usize), compare: moves::Compare) {
         let key = compare.key;
         if compare.stage == moves::Stage::Promises {
@@ -74,7 +76,7 @@ impl Sim {
         let has_lost_data = !self.nodes[to].registers.has_vote() && !compare.is_lossy;
         let may = may(self) == Coverage::Known && !has_lost_data;
         let copy = may.then(|| self.copy(to, key));
-        self.note(|_| format!("n{to} is compared with n{from}: {compare:?} {copy:?}"));
+        self.note(|_| format!("n{to} serves a sync request from n{from}: {compare:?} {copy:?}"));
         self.send(to, from, Body::Compared { compare, copy });
     }
 }

@@ -1,4 +1,4 @@
-//! Strict puts and gets, driven as `kvd/crates/coordinator` drives them.
+//! Strict puts and gets, modelled on `kvd/crates/coordinator`.
 
 use super::*;
 use kvd_core::id::RequestId;
@@ -13,17 +13,17 @@ use kvd_core::version::hlc::Counter;
 use kvd_core::version::object::{Object, Record};
 use kvd_core::version::vector::{Actor, Clock, Dot};
 
-/// Times a request sets out.
+/// The maximum number of attempts per request.
 const TRIES_MAX: u8 = 6;
 
-/// A request under way.
+/// An in-flight put or get.
 pub(super) struct Op {
     pub(super) at: usize,
     key: usize,
     tries: u8,
-    /// What its coordinator knew when it set out.
+    /// The coordinator's layout history when the attempt started.
     known: Arc<History>,
-    /// The layouts that began the sets it goes to.
+    /// The origin layouts of the replica sets that the request uses.
     sets: Arc<[LayoutId]>,
     work: Work,
 }
@@ -33,31 +33,32 @@ enum Work {
     Get { must: Held, r: Option<u8>, under: LayoutId, is_kept: bool, read: Box<Read> },
 }
 
-/// How a put or a get that is fed goes on.
+/// The next action for a put or get after its state machine has processed an event.
 enum Next {
     Waits,
     Answers,
     Fails,
-    /// Sets out anew, with what this node knows.
+    /// Restarts the request, after exchanging layouts with the given node, if any.
     Anew(Option<usize>),
 }
 
 impl Sim {
-    /// Who has a part in a get, or in a put that asks for `w` acknowledgements.
+    /// Returns the replica sets for a get, or for a put with write quorum `w`, with any injected
+    /// bug applied.
     pub(super) fn parties(&self, history: &History, key: usize, w: Option<u8>) -> Option<Parties> {
         let token = self.keys[key];
         let mut parties = preference::parties(history, self.keyspace, token, w)?;
         let configs = history.configs(self.keyspace, token);
         match self.bug {
             Some(Bug::ReadBeforeSync) => {
-                let newest = configs.last().expect("there is one");
+                let newest = configs.last().expect("the keyspace should have a config");
                 parties.under = newest.origin;
                 parties.read = newest.readable().collect();
                 parties.lacking.clear();
                 parties.r = newest.r;
             }
             Some(Bug::WriteOnlyNew) => {
-                let newest = configs.last().expect("there is one");
+                let newest = configs.last().expect("the keyspace should have a config");
                 parties.write.sort_by_key(|set| set.members != newest.members);
                 parties.write.truncate(1);
             }
@@ -76,28 +77,28 @@ impl Sim {
         Some(parties)
     }
 
-    /// An R or W of a request's own, or none: then it is the keyspace's.
+    /// Returns a random per-request R or W, or `None` to use the keyspace's default.
     fn some_quorum(&mut self, known: &History) -> Option<u8> {
-        let keyspace = known.head().keyspace_by_id(self.keyspace).expect("it is never dropped");
+        let keyspace = known.head().keyspace_by_id(self.keyspace).expect("the keyspace should never be dropped");
         let own = 1 + self.rng.below(keyspace.n.into()) as u8;
-        // Seldom where they may be missed.
+        // Override the quorum less often in runs where such writes may be missed.
         let one_in = if self.takes_for_dead { 8 } else { 2 };
         self.rng.one_in(one_in).then_some(own)
     }
 
-    /// Whether a get that asked for `r` answers of a config's replicas has to find a write: R and the
-    /// W that acknowledged it are more than N.
+    /// Returns whether a get with read quorum `r` on this config is guaranteed to see a write,
+    /// which requires R + W > N for the W that acknowledged it.
     fn is_promised(&self, write: usize, r: Option<u8>, config: &Config) -> bool {
         let asked = self.asked[write];
         if asked.is_some() && self.has_missed {
             return false;
         }
-        // What fewer than W acknowledged may have gone with a replica that is lost.
+        // A write with a reduced W may have been lost together with a replica.
         let n = if asked.is_some() { config.members.len() as u8 } else { config.n() };
         r.unwrap_or(config.r) + asked.unwrap_or(config.w) > n
     }
 
-    // === puts ===
+    // === Puts ===
 
     pub(super) fn begin_put(&mut self) {
         let (acting, key) = (self.acting(), self.rng.below(KEYS));
@@ -132,7 +133,8 @@ impl Sim {
         self.take_write(id, steps);
     }
 
-    /// Who coordinates a put that `at` is asked for: itself, or one to whom it forwards it.
+    /// Returns the coordinator of a put that `at` receives: either `at` itself or the replica that
+    /// it forwards to.
     fn coordinator(&mut self, at: usize, key: usize) -> Option<usize> {
         let ranks = self.ranks();
         let coordinates = |at: usize, parties: &Parties, is_forwarded| {
@@ -146,7 +148,7 @@ impl Sim {
         match coordinates(at, &parties(at)?, false) {
             (Coordinator::Here, _) => Some(at),
             (Coordinator::Elsewhere, _) => None,
-            // Whom it is forwarded to judges by what it knows itself.
+            // The target of the forwarded put decides based on its own layout history.
             (Coordinator::Replica, order) => order.into_iter().map(node_of).find(|to| {
                 let theirs = parties(*to);
                 self.reaches(at, *to)
@@ -155,7 +157,7 @@ impl Sim {
         }
     }
 
-    /// How quick each node is to be asked now.
+    /// Returns a random latency rank for each node.
     fn ranks(&mut self) -> Vec<Rank> {
         (0..NODES).map(|_| Rank::up(1000 << self.rng.below(16))).collect()
     }
@@ -168,7 +170,7 @@ impl Sim {
         parties: &Parties,
     ) -> WriteSpec {
         let is_sloppy = self.bug == Some(Bug::SloppyCounted);
-        // Who is believed down is, mostly.
+        // The coordinator usually knows which nodes are unreachable.
         let believes = is_sloppy || !self.rng.one_in(4);
         let takes = |uid: Uid| !believes || self.reaches(at, node_of(uid));
         let mode = if is_sloppy { Mode::Sloppy } else { Mode::Strict };
@@ -184,7 +186,7 @@ impl Sim {
         let mut next = Next::Waits;
         for step in steps {
             match step {
-                // What one is enough for is often on one alone.
+                // Often skip replication for W=1, so that the write exists on only one replica.
                 WriteStep::Send(_) if w == Some(1) && !self.healed && self.rng.one_in(2) => {}
                 WriteStep::Send(to) => {
                     self.send(
@@ -217,7 +219,7 @@ impl Sim {
         }
     }
 
-    /// With what it has learned the write sets out anew: what its own disk has it has.
+    /// Restarts a write with the latest layouts. The coordinator's own copy is already stored.
     fn put_anew(&mut self, id: u64, with: Option<usize>) {
         let Some(mut op) = self.ops.remove(&id) else { return };
         let Work::Put { copy, w, .. } = op.work else { return };
@@ -235,13 +237,13 @@ impl Sim {
         let Ok((write, steps)) = Write::start(spec) else { return };
         (op.sets, op.work) = (parties.sets.clone().into(), Work::Put { copy, w, write });
         let anew = self.id();
-        self.note(|_| format!("op {id} is op {anew}: {:?}", parties.write));
+        self.note(|_| format!("op {id} restarts as op {anew}: {:?}", parties.write));
         self.ops.insert(anew, op);
         self.send(at, at, Body::Stored { op: anew, is_stale: false });
         self.take_write(anew, steps);
     }
 
-    /// An answer to a put's object, or a repair's.
+    /// Handles the response to a put's or a read repair's store request.
     pub(super) fn stored(&mut self, id: u64, from: usize, is_stale: bool) {
         let Some(op) = self.ops.get_mut(&id) else { return };
         match &mut op.work {
@@ -258,7 +260,7 @@ impl Sim {
         }
     }
 
-    // === gets ===
+    // === Gets ===
 
     pub(super) fn begin_get(&mut self) {
         let (acting, key) = (self.acting(), self.rng.below(KEYS));
@@ -362,15 +364,15 @@ impl Sim {
         if is_kept && self.monotonic {
             self.seen[op.key] |= copy;
         }
-        let config = configs.iter().find(|config| config.origin == under).expect("it was read");
+        let config = configs.iter().find(|config| config.origin == under).expect("the config that was read should exist");
         let missed = (0..self.asked.len())
             .filter(|write| (must & !copy & !self.gone[op.key]) >> write & 1 == 1)
             .filter(|write| self.is_promised(*write, r, config))
             .fold(0, |missed: Held, write| missed | 1 << write);
         if missed != 0 {
             let what = match missed & self.acked[op.key] {
-                0 => "what an earlier get returned",
-                _ => "what was acknowledged before",
+                0 => "which an earlier get returned",
+                _ => "which was acknowledged earlier",
             };
             self.fails(Failure::Stale(format!(
                 "op {id} at n{} misses {missed:b} of k{}, {what}",
@@ -391,9 +393,9 @@ impl Sim {
         }
     }
 
-    // === what does not come ===
+    // === Timeouts ===
 
-    /// A request takes one that is silent for dead, turns to another, or gives up.
+    /// Makes a random request time out on one replica, hedge, or give up.
     pub(super) fn lose_patience(&mut self) {
         if self.is_linearizable() {
             return self.lose_patience_with_a_replica();
@@ -423,7 +425,7 @@ impl Sim {
     }
 }
 
-/// An object of these writes, each by its own actor, all siblings.
+/// Builds an object with these writes as siblings, each from a different actor.
 fn object_of(copy: Held) -> Object {
     let writes = (0..WRITES_MAX as u64).filter(|write| copy >> write & 1 == 1);
     let dot = |write| Dot { actor: Actor(write), counter: Counter(1) };

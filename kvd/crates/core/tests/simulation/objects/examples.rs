@@ -45,10 +45,10 @@ fn a_delete_resets_only_the_increments_it_observed() {
     let context = seen(&a, 1);
     a.apply(&add(1, None), 2);
     let etag = seen(&a, 2);
-    b.apply(&delete(&context), 3); // b has never heard of the counter
+    b.apply(&delete(&context), 3); // b has not received the counter
     sync(&mut a, &mut b);
     assert_only(&a.copy, 4, "1", None);
-    assert_ne!(seen(&a, 4), etag, "a conditional get would keep the old sum");
+    assert_ne!(seen(&a, 4), etag, "the context should change, or a conditional get would keep the old sum");
 }
 
 #[test]
@@ -263,7 +263,7 @@ fn a_context_resets_hundreds_of_shards_exactly_or_is_refused() {
     a.apply(&add(7, None), 501);
     let deleted = a.prepare(&delete(&context), 502).unwrap();
     assert_only(&deleted.object, 502, "7", None);
-    // An old shard that the context did not see is now among those that it summarises.
+    // Add an old shard that the context did not see to the range that its fingerprint covers.
     sync(&mut a, &mut b);
     assert_eq!(a.try_apply(&delete(&context), 503), Err(WriteRefused::StaleContext));
 }

@@ -1,5 +1,5 @@
-//! Counters, touches, contexts and actor retirement in the pure core: by example, and in a simulation of
-//! one key's replicas, fallbacks and clients.
+//! Tests for counters, touches, contexts and actor retirement: individual examples, and a
+//! simulation of one key's replicas, fallbacks and clients.
 
 mod examples;
 mod node;

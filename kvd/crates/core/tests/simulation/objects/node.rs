@@ -46,7 +46,7 @@ impl Node {
         now_ms: u64,
     ) -> Result<Coordinated, WriteRefused> {
         self.minted += 1;
-        // Scrambled, so that the order of actors says nothing about their age.
+        // Scramble the ID, so that the order of actors is unrelated to their age.
         let fresh_actor = Actor((self.id << 32 | self.minted).wrapping_mul(0x9e37_79b9_7f4a_7c15));
         let incarnation = Incarnation(self.incarnation);
         let minter = Minter { incarnation, clock: &mut self.clock, now_ms, fresh_actor };
@@ -108,7 +108,7 @@ pub(crate) fn touch(ends_ms: u64) -> Intent {
     intent(Action::Touch, Some(Seen::default()), Some(""), Some(ends_ms))
 }
 
-/// The visible values as text, each with its expiry.
+/// Returns the visible values as text, each with its expiry time.
 pub(crate) fn values(object: &Object, now_ms: u64) -> Vec<(String, Option<u64>)> {
     let text =
         |record: &Record| String::from_utf8(record.value.as_ref().unwrap().stored().to_vec());
@@ -116,7 +116,8 @@ pub(crate) fn values(object: &Object, now_ms: u64) -> Vec<(String, Option<u64>)>
     visible.map(|it| (text(&it.record).unwrap(), it.record.ends_ms)).collect()
 }
 
-/// The length of a context as HTTP sends it. Also checks that it survives sealing.
+/// Returns the length of a context in its HTTP text form. Also asserts that the context round-trips
+/// through sealing.
 pub(crate) fn text_length(seen: &Seen) -> usize {
     let key = Key::new(KeyspaceId::of("default"), Bytes::from_static(b"k")).unwrap();
     let sealer = Sealer::new(ClusterId(1), [7; 16]);

@@ -1,9 +1,9 @@
-//! A seeded simulation of one key: three replicas, two fallbacks, clients with old contexts, crashes,
-//! delayed and lost messages, and actor retirement.
+//! A seeded simulation of one key with three replicas, two fallbacks, clients with old contexts,
+//! crashes, delayed and lost messages, and actor retirement.
 //!
-//! The oracle shares nothing with the object. Every write has a number, and each copy carries the plain
-//! sets of writes that it has received and of those that a client saw and replaced. An add increments by
-//! a power of two, so a sum identifies its adds.
+//! The oracle shares no code with the object. Every write has a number, and each copy carries two
+//! explicit sets: the writes that it has received, and the writes that a client saw and replaced.
+//! Each increment adds a distinct power of two, so a sum identifies its increments.
 
 use super::node::{Node, add, delete, put, text_length, touch, values};
 use kvd_core::version::object::{
@@ -29,7 +29,8 @@ enum Workload {
     Siblings,
     /// Values with a TTL, and touches.
     Sessions,
-    /// The same in a last-write-wins keyspace. Only the merge laws and convergence are checked.
+    /// Values with a TTL and touches in a last-write-wins keyspace. Only the merge laws and
+    /// convergence are checked.
     NewestSessions,
     Counter,
     /// A counter with a TTL.
@@ -44,7 +45,7 @@ enum Bug {
     IgnoresReplicas,
     IgnoresHints,
     NoGracePeriod,
-    /// Claims to have read all replicas before it removes expired values.
+    /// The coordinator falsely claims to have read all replicas before it removes expired values.
     TrustsOwnExpiry,
 }
 
@@ -54,7 +55,7 @@ type Writes = BTreeSet<usize>;
 struct Oracle {
     received: Writes,
     replaced: Writes,
-    /// A time until which each write is guaranteed to last.
+    /// For each write, a time until which it is guaranteed not to expire.
     lasts_until: BTreeMap<usize, u64>,
 }
 
@@ -82,7 +83,7 @@ struct Message {
 struct Client {
     context: Seen,
     saw: Writes,
-    /// The number of retirements that had been completed when it got the context.
+    /// The number of retirements that had completed when the client received its context.
     retirements: u64,
 }
 
@@ -97,12 +98,12 @@ struct Simulation {
     clients: Vec<Client>,
     /// A node that neither sends nor receives.
     isolated: Option<usize>,
-    /// Whether clients cannot reach that node either.
+    /// Whether the isolated node is also unreachable for clients.
     is_down: bool,
     writes: usize,
-    /// Everything that any write has replaced, even if that write was lost.
+    /// All writes that any later write has replaced, even if that later write was lost.
     replaced: Writes,
-    /// What all members confirmed, and since when.
+    /// The retirement digest that all members confirmed, and the time of the first confirmation.
     confirmed: Option<(u128, u64)>,
     retirements: u64,
 }
@@ -127,7 +128,7 @@ impl Simulation {
         }
     }
 
-    /// SplitMix64.
+    /// Returns a random number less than `end`, using SplitMix64.
     fn below(&mut self, end: usize) -> usize {
         self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let z = (self.random ^ (self.random >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -170,7 +171,7 @@ impl Simulation {
         matches!(self.workload, Workload::Counter | Workload::Windows)
     }
 
-    /// The writes that make up the visible values.
+    /// Returns the writes that make up the visible values.
     fn visible(&self, object: &Object) -> Writes {
         let values = values(object, self.now_ms).into_iter();
         let numbers = values.map(|(text, _)| text.parse::<u128>().unwrap_or(u128::MAX));
@@ -182,7 +183,8 @@ impl Simulation {
         }
     }
 
-    /// Merges the copies of a random set of nodes. Also returns whether it includes every replica.
+    /// Merges the copies of a random set of nodes. Also returns whether the set includes every
+    /// replica.
     fn read_some(&mut self) -> (Object, Oracle, bool) {
         let mask = self.below(1 << NODES) | self.below(1 << NODES);
         let responds = |node: &usize| mask >> node & 1 == 1 && self.isolated != Some(*node);
@@ -202,7 +204,7 @@ impl Simulation {
         self.clients[client] = Client { context, saw, retirements: self.retirements };
     }
 
-    /// The next request, and the writes that it replaces.
+    /// Generates the next request, and returns it with the writes that it replaces.
     fn request(&mut self, node: usize, client: usize) -> Option<(Intent, Writes)> {
         let has_ttl = !matches!(self.workload, Workload::Siblings | Workload::Counter);
         let ttl_ms = 200 + self.below(if self.is_counter() { 3000 } else { 400 }) as u64;
@@ -213,7 +215,8 @@ impl Simulation {
         let Client { context, saw, retirements } = self.clients[client].clone();
         let (choice, is_mixed) = (self.below(12), self.workload == Workload::Mixed);
         let (mut intent, replaces) = match choice {
-            // A copy that has never met the replicas cannot tell that a context predates a fold.
+            // A fallback that has never merged a replica's copy cannot detect that a context
+            // predates a fold.
             0 if node >= REPLICAS && retirements < self.retirements && self.is_counter() => {
                 return None;
             }
@@ -221,7 +224,8 @@ impl Simulation {
             _ if self.is_counter() && self.writes >= ADDS_MAX => return None,
             _ if self.is_counter() => (add(1 << self.writes, ends_ms), Writes::new()),
             1..4 if has_ttl && node < REPLICAS => {
-                // Under the oracle a touch only extends, so that the longest expiry is also the last.
+                // When the oracle is used, a touch only extends the TTL, so that the latest touch
+                // also has the latest expiry.
                 let ttl_ms = if self.has_oracle() { 2000 } else { ttl_ms };
                 (touch(self.now_ms + ttl_ms), Writes::new())
             }
@@ -247,7 +251,7 @@ impl Simulation {
         let done = match self.nodes[node].prepare(&intent, self.now_ms) {
             Ok(done) => done,
             Err(WriteRefused::StaleContext | WriteRefused::NotOneValue(_)) => return Ok(()),
-            Err(refused) => return Err(format!("a write was refused: {refused}")),
+            Err(refused) => return Err(format!("a write was rejected: {refused}")),
         };
         oracle.merge(&self.oracles[node]);
         oracle.replaced.extend(&replaces);
@@ -272,7 +276,7 @@ impl Simulation {
         }
         self.send(node, done.object.clone(), oracle.clone());
         if intent.action != Action::Touch && self.below(10) == 0 {
-            self.nodes[node].crash(); // after it sent the write, and before it synced it
+            self.nodes[node].crash(); // crash after sending the write but before syncing it
             return Ok(());
         }
         let context = done.context(&intent, self.now_ms);
@@ -284,7 +288,7 @@ impl Simulation {
     /// Sends a copy to a random replica, or as a hint to a fallback.
     fn send(&mut self, from: usize, object: Object, oracle: Oracle) {
         let to = if self.below(8) == 0 { self.below(NODES) } else { self.below(REPLICAS) };
-        // Only a replica's write or repair leaves a hint; a hint itself goes straight to a replica.
+        // Only a replica's write or repair creates a hint. A hint itself is sent only to a replica.
         if self.isolated != Some(from)
             && !object.clock().is_empty()
             && (from < REPLICAS || to < REPLICAS)
@@ -311,7 +315,8 @@ impl Simulation {
         self.oracles[to].merge(&oracle);
     }
 
-    /// A fallback delivers its hint and drops it. A replica repairs another.
+    /// Copies a node's object to a random replica. For a fallback this is a hinted handoff, which
+    /// then drops the hint; for a replica it is a repair.
     fn hand_off(&mut self, from: usize) {
         let to = self.below(REPLICAS);
         if self.isolated != Some(from) && self.isolated != Some(to) {
@@ -322,9 +327,9 @@ impl Simulation {
         }
     }
 
-    /// One round of the garbage collector on the first replica.
+    /// Runs one round of actor retirement on the first replica.
     fn retire(&mut self) {
-        // Most of the time the cluster is given a moment to catch up, or it would rarely agree.
+        // Usually let the replicas converge first, because they would otherwise rarely agree.
         if self.below(4) > 0 {
             (0..NODES).chain(0..REPLICAS).for_each(|node| self.hand_off(node));
         }
@@ -361,12 +366,12 @@ impl Simulation {
             return Err(format!("node {node} resurrected write {write} at {} ms", self.now_ms));
         }
         match visible.difference(&oracle.received).next() {
-            Some(write) => Err(format!("node {node} shows {write}, which it did not receive")),
+            Some(write) => Err(format!("node {node} returns write {write}, which it did not receive")),
             None => Ok(()),
         }
     }
 
-    /// Checks the laws on three objects that exist at the same time.
+    /// Checks the merge laws on three objects that exist at the same time.
     fn check_merge_laws(&mut self) -> Result<(), String> {
         let count = NODES + self.network.len();
         let [a, b, c] = [(); 3].map(|()| self.below(count)).map(|index| match index {
@@ -387,7 +392,7 @@ impl Simulation {
             ("idempotent", join(&ab, &ab) == ab && join(&ab, a) == ab),
         ];
         match laws.iter().find(|(_, holds)| !holds) {
-            Some((law, _)) if self.bug.is_none() => Err(format!("not {law}:\n{a:?}\n{b:?}\n{c:?}")),
+            Some((law, _)) if self.bug.is_none() => Err(format!("merge is not {law}:\n{a:?}\n{b:?}\n{c:?}")),
             _ => Ok(()),
         }
     }
@@ -418,7 +423,7 @@ impl Simulation {
     }
 }
 
-/// `KVD_SIM_SEEDS` selects a longer run.
+/// Returns the seeds to run. Set `KVD_SIM_SEEDS` for a longer run.
 fn seeds() -> std::ops::Range<u64> {
     0..std::env::var("KVD_SIM_SEEDS").map_or(20, |count| count.parse().unwrap())
 }

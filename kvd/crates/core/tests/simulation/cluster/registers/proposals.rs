@@ -1,13 +1,14 @@
-//! Whoever has something decided about a key; see `kvd/crates/cluster/src/proposer.rs`.
+//! The simulated Paxos proposer, modelled on `kvd/crates/cluster/src/proposer.rs`.
 
 use super::*;
 use kvd_core::paxos::change::{self, Applied, Effect, Proposer, Sent};
 use kvd_core::paxos::round::{Round, Stand};
 
-/// Times a request sets out.
+/// The maximum number of attempts per request.
 const TRIES_MAX: u8 = 6;
 
-/// What was decided last, and who has promised what is decided next: see `kvd/crates/cluster/src/node/key_locks.rs`.
+/// The last decided state of a key, and the promises for the next ballot. See
+/// `kvd/crates/cluster/src/node/key_locks.rs`.
 pub(super) struct Last {
     known: Known,
     decided: Register,
@@ -15,7 +16,7 @@ pub(super) struct Last {
     promises: Promises,
 }
 
-/// A request under way, or copies that are brought to the same.
+/// A proposal in progress, either for a client request or to synchronize the replicas of a key.
 pub(in super::super) struct Proposal {
     pub(in super::super) at: usize,
     key: usize,
@@ -27,16 +28,17 @@ pub(in super::super) struct Proposal {
     work: Work,
 }
 
-/// What it is for.
+/// The purpose of a proposal.
 #[derive(Clone)]
 pub(super) enum Task {
     Request(usize),
-    /// Goes on with a comparison, if there is one.
+    /// Synchronizes the replicas, and then continues the given synchronization, if any.
     Level(Option<Box<(usize, Compare)>>),
 }
 
 enum Work {
-    /// Looks whether a majority has the same: what was found, and who has yet to answer.
+    /// A fast read that checks whether a majority holds the same state. Tracks the states received
+    /// and the replicas that have not responded.
     Look {
         needed: usize,
         found: Vec<Register>,
@@ -55,14 +57,14 @@ struct Attempt {
     is_after_another: bool,
     /// The proposed state, and the result once it is decided.
     proposed: Option<(Register, Done)>,
-    /// Asked when another fails.
+    /// The replicas to ask if one of the first fails.
     later: Vec<Uid>,
-    /// Waited for though enough have answered.
+    /// The replicas to wait for even after a quorum has responded.
     awaited: BTreeSet<Uid>,
 }
 
 impl Sim {
-    /// Brings copies of a key to the same.
+    /// Starts a proposal that brings all replicas of a key to the same state.
     pub(in super::super) fn level(
         &mut self,
         at: usize,
@@ -89,7 +91,7 @@ impl Sim {
         }
     }
 
-    /// One that was looked at answers, unless it may not be read.
+    /// Handles the response to a fast read. `copy` is `None` if the replica cannot serve it.
     pub(in super::super) fn looked(&mut self, id: u64, from: Uid, copy: Option<Register>) {
         let Some(proposal) = self.proposals.get_mut(&id) else { return };
         let Work::Look { needed, found, awaited } = &mut proposal.work else { return };
@@ -105,7 +107,7 @@ impl Sim {
         match agreed {
             Some(register) => self.finish(id, &register, &Done::Read),
             None if is_over => {
-                let proposal = self.proposals.remove(&id).expect("it was just there");
+                let proposal = self.proposals.remove(&id).expect("the proposal should exist");
                 self.decide(proposal);
             }
             None => {}
@@ -174,7 +176,7 @@ impl Sim {
                 Ask::Promise(_) => Promises::new(),
                 Ask::Take { .. } => attempt.promises.clone(),
             };
-            // Without a link a call fails at once.
+            // A call without a connection fails immediately.
             if !self.reaches(asker, node_of(*on)) && (self.healed || self.rng.one_in(2)) {
                 self.told(id, *on, matches!(ask, Ask::Take { .. }), Said::Failed);
                 continue;
@@ -185,12 +187,12 @@ impl Sim {
         }
     }
 
-    /// A replica's answer.
+    /// Handles an acceptor's response.
     pub(in super::super) fn told(&mut self, id: u64, from: Uid, is_take: bool, said: Said) {
         let Some(proposal) = self.proposals.get_mut(&id) else { return };
         let Work::Decide(attempt) = &mut proposal.work else { return };
         if attempt.proposed.is_some() != is_take {
-            return; // it had come before
+            return; // a late response from the other phase
         }
         let mut stale = None;
         let is_done = matches!(said, Said::Done(..));
@@ -227,7 +229,7 @@ impl Sim {
         self.put_to(id, &later, &Ask::Promise(ballot));
     }
 
-    /// Enough have promised.
+    /// Starts the accept phase once a quorum has promised.
     fn propose(&mut self, id: u64) {
         let Some(proposal) = self.proposals.get_mut(&id) else { return };
         let Work::Decide(attempt) = &mut proposal.work else { return };
@@ -256,14 +258,14 @@ impl Sim {
         self.put_to(id, &promisers, &ask);
     }
 
-    /// Enough have taken it.
+    /// Completes a round once a quorum has accepted.
     fn decided(&mut self, id: u64) {
         let Some(Proposal { at, key, work: Work::Decide(attempt), .. }) = self.proposals.get(&id)
         else {
             return;
         };
         let (at, key) = (*at, *key);
-        let (register, done) = attempt.proposed.clone().expect("it was proposed");
+        let (register, done) = attempt.proposed.clone().expect("the round should have a proposal");
         let takers = attempt.round.takers();
         let promises = attempt.promises.iter().filter(|(uid, _)| takers.contains(uid));
         let last = Last {
@@ -282,7 +284,7 @@ impl Sim {
     }
 
     fn finish(&mut self, id: u64, register: &Register, done: &Done) {
-        let proposal = self.proposals.remove(&id).expect("it is under way");
+        let proposal = self.proposals.remove(&id).expect("the proposal should exist");
         match proposal.task {
             Task::Request(number) => {
                 if self.nodes[proposal.at].history.layouts().len() > 1 {
@@ -295,7 +297,7 @@ impl Sim {
         }
     }
 
-    /// Another try, with what is known by now.
+    /// Retries a proposal with the latest known ballot and layouts.
     fn again(&mut self, id: u64, stale: Option<usize>) {
         let Some(mut proposal) = self.proposals.remove(&id) else { return };
         let at = proposal.at;
@@ -312,18 +314,19 @@ impl Sim {
     fn give_up_request(&mut self, it: &Proposal) {
         let Task::Request(number) = it.task else { return };
         let was_sent = it.sent.is_some();
-        self.note(|_| format!("request {number} fails; it was sent: {was_sent}"));
+        self.note(|_| format!("request {number} fails; sent={was_sent}"));
         let request = &mut self.requests[number];
-        // Of one that was tried before nobody knows what comes of that.
+        // The outcome of a retried request is unknown, because an earlier attempt may have been
+        // applied.
         request.is_void = !was_sent && request.change.attempt == change::Attempt::First;
     }
 
-    /// Somebody who is silent is taken for dead, or a request for too late.
+    /// Times out a random replica of a proposal, or the whole proposal.
     pub(in super::super) fn lose_patience_with_a_replica(&mut self) {
         let ids: Vec<u64> = self.proposals.keys().copied().collect();
         let Some(id) = self.rng.pick(&ids) else { return };
         if self.rng.one_in(6) {
-            let proposal = self.proposals.remove(&id).expect("it was just there");
+            let proposal = self.proposals.remove(&id).expect("the proposal should exist");
             return self.give_up_request(&proposal);
         }
         let silent = uid(self.rng.below(NODES));
@@ -341,10 +344,10 @@ impl Sim {
         }
     }
 
-    /// Whoever does not answer now never will.
+    /// Fails all proposals that are still waiting for responses.
     pub(in super::super) fn end_what_waits(&mut self) {
         while let Some((id, proposal)) = self.proposals.pop_first() {
-            self.note(|_| format!("op {id} waits in vain"));
+            self.note(|_| format!("op {id} times out"));
             self.give_up_request(&proposal);
         }
     }
