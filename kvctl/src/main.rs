@@ -29,7 +29,6 @@ mod value;
 use crate::config::Settings;
 use crate::error::{Failure, Shape};
 use crate::exit::Exit;
-use clap::Parser;
 use std::process::ExitCode;
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
@@ -42,7 +41,7 @@ fn main() -> ExitCode {
     if commands::completions::answer() {
         return Exit::Ok.into();
     }
-    let cli = match args::Cli::try_parse() {
+    let cli = match args::groups::parse_process_args() {
         Ok(cli) => cli,
         Err(error) => return cli_error(&error).into(),
     };

@@ -6,6 +6,7 @@ mod cluster;
 mod data;
 mod events;
 pub(crate) mod format;
+pub(crate) mod groups;
 mod hot;
 mod keyspaces;
 mod maintenance;

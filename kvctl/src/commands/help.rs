@@ -1,12 +1,12 @@
 //! `help`: prints the help for a command, or the list of exit codes.
 
-use crate::args::Cli;
+use crate::args::groups::root_command;
 use crate::config::{Settings, Stream};
 use crate::error::Failure;
 use crate::exit::{Exit, MEANINGS};
 use crate::output;
 use crate::output::table::Table;
-use clap::{Command, CommandFactory};
+use clap::Command;
 
 pub(crate) fn run(settings: &Settings, topic: &[String]) -> Result<Exit, Failure> {
     let text = match topic {
@@ -28,7 +28,7 @@ fn exit_codes(stdout: Stream) -> String {
 /// Returns the definition of a command such as `nodes add`, or of the top-level command if `path`
 /// is empty.
 pub(super) fn find(path: &[String]) -> Result<Command, Failure> {
-    let mut root = Cli::command();
+    let mut root = root_command();
     root.build();
     let mut command = &root;
     for name in path {

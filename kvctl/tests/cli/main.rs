@@ -96,6 +96,16 @@ fn help_is_data_and_lists_the_exit_codes() {
 }
 
 #[test]
+fn top_level_help_groups_the_commands_by_topic() {
+    for args in [&["--help"] as &[&str], &["-h"], &["help"], &[]] {
+        let output = run(nowhere(), args);
+        let help = text(if args.is_empty() { &output.stderr } else { &output.stdout });
+        assert!(help.contains("\nSets:\n  sadd "), "{args:?}: {help}");
+        assert!(!help.contains("Commands:"), "{args:?}: {help}");
+    }
+}
+
+#[test]
 fn completions_and_version_need_no_cluster() {
     for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
         let output = run(nowhere(), &["completions", shell]);

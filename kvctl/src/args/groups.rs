@@ -1,0 +1,102 @@
+//! Groups the commands by topic in the top-level help, which clap would print as one long list.
+
+use super::Cli;
+use crate::output::table::wrapped;
+use clap::{Command, CommandFactory, FromArgMatches};
+use terminal_size::{Width, terminal_size_of};
+
+/// The headings of the top-level help, each with its commands in display order.
+const GROUPS: &[(&str, &[&str])] = &[
+    ("Keys and values", &["get", "put", "delete", "exists", "incr", "touch", "ls", "edit"]),
+    ("Sets", &["sadd", "srem", "smembers"]),
+    ("Siblings", &["siblings", "resolve"]),
+    ("Bulk data and backups", &["load", "dump", "backup"]),
+    ("Monitoring", &["status", "check", "events", "hot", "ring", "locate", "debug"]),
+    ("Cluster topology", &["cluster", "nodes", "keyspaces", "quorum", "rebalance", "plan", "ops"]),
+    ("Maintenance", &["repair", "hints", "scrub", "gc", "compact", "certs"]),
+    ("Other", &["bench", "schema", "completions", "man", "version", "help"]),
+];
+
+/// Width of the command list on a narrow terminal, below which the terminal wraps the lines.
+const MIN_WIDTH: usize = 40;
+
+/// Width of the command list on a wide terminal, and in a pipe or file.
+const MAX_WIDTH: usize = 80;
+
+/// Parses the process's arguments. If they ask for the top-level help, the error contains the
+/// grouped command list.
+pub(crate) fn parse_process_args() -> Result<Cli, clap::Error> {
+    let mut root = root_command();
+    let mut matches = root.try_get_matches_from_mut(std::env::args_os())?;
+    Cli::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut root))
+}
+
+/// Returns the definition of the top-level command, with its help grouped by topic.
+pub(crate) fn root_command() -> Command {
+    let columns = terminal_size_of(std::io::stdout()).map(|(Width(it), _)| usize::from(it));
+    with_grouped_help(Cli::command(), columns.unwrap_or(MAX_WIDTH).clamp(MIN_WIDTH, MAX_WIDTH))
+}
+
+/// Replaces the help template of `root`. The subcommands stay visible, so man pages and shell
+/// completions still include them.
+fn with_grouped_help(root: Command, width: usize) -> Command {
+    let style = *root.get_styles().get_header();
+    let mut template = String::from("{about-with-newline}\n{usage-heading} {usage}\n\n");
+    for (heading, names) in GROUPS {
+        template += &format!("{style}{heading}:{style:#}\n");
+        for command in names.iter().filter_map(|name| root.find_subcommand(name)) {
+            template += &format_entry(&root, command, width);
+        }
+        template.push('\n');
+    }
+    template += &format!("{style}Global options:{style:#}\n");
+    template += "{options}{after-help}";
+    root.help_template(template)
+}
+
+/// Formats a command's name and description, wrapped to `width` with a hanging indent.
+fn format_entry(root: &Command, command: &Command, width: usize) -> String {
+    let style = *root.get_styles().get_literal();
+    let longest = root.get_subcommands().map(|it| it.get_name().len()).max().unwrap_or(0);
+    let indent = longest + 4;
+    let name = command.get_name();
+    let padding = " ".repeat(longest - name.len());
+    let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+    let line_break = format!("\n{}", " ".repeat(indent));
+    let description = wrapped(&about, width.saturating_sub(indent)).join(line_break.as_str());
+    format!("  {style}{name}{style:#}{padding}  {description}\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_command_is_in_exactly_one_group() {
+        let root = Cli::command();
+        let mut defined: Vec<&str> = root.get_subcommands().map(Command::get_name).collect();
+        let mut grouped: Vec<&str> =
+            GROUPS.iter().flat_map(|(_, names)| names.iter().copied()).collect();
+        defined.sort_unstable();
+        grouped.sort_unstable();
+        assert_eq!(grouped, defined);
+    }
+
+    #[test]
+    fn help_lists_every_description_within_the_width() {
+        for width in [MIN_WIDTH, MAX_WIDTH] {
+            let mut root = with_grouped_help(Cli::command(), width);
+            for help in [root.render_help().to_string(), root.render_long_help().to_string()] {
+                let (_, rest) = help.split_once("\n\nKeys and values:\n").unwrap();
+                let (list, options) = rest.split_once("\n\nGlobal options:\n").unwrap();
+                assert!(list.lines().all(|line| line.chars().count() <= width), "{list}");
+                assert!(options.contains("--endpoint") && options.contains("\nExamples:\n"));
+                let unwrapped = list.split_whitespace().collect::<Vec<_>>().join(" ");
+                for command in root.get_subcommands() {
+                    let entry = format!("{} {}", command.get_name(), command.get_about().unwrap());
+                    assert!(unwrapped.contains(&entry), "{entry} is missing from:\n{list}");
+                }
+            }
+        }
+    }
+}
