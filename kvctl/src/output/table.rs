@@ -26,6 +26,8 @@ pub(crate) struct Table {
 #[derive(Clone, Debug)]
 struct Column {
     title: Cow<'static, str>,
+    /// The column's name in TSV output, if it is not derived from the title.
+    tsv_name: Option<&'static str>,
     wide: bool,
 }
 
@@ -33,6 +35,8 @@ struct Column {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Cell {
     text: String,
+    /// The cell's text in TSV output, if it differs from the displayed text.
+    tsv_text: Option<String>,
     tone: Tone,
 }
 
@@ -59,12 +63,27 @@ impl Tone {
 impl Cell {
     /// Creates a coloured cell.
     pub(crate) fn toned(text: impl Into<String>, tone: Tone) -> Self {
-        Self { text: crate::printable::printable(&text.into()), tone }
+        Self { text: crate::printable::printable(&text.into()), tsv_text: None, tone }
+    }
+
+    /// Sets the cell's text in TSV output. Scripts depend on that text, so it stays fixed when the
+    /// displayed text is reworded.
+    pub(crate) fn with_tsv_text(self, text: &str) -> Self {
+        Self { tsv_text: Some(crate::printable::printable(text)), ..self }
+    }
+
+    /// Applies `change` to both the displayed text and the TSV text.
+    fn map_text(self, change: impl Fn(&str) -> String) -> Self {
+        let cell = Self::toned(change(&self.text), self.tone);
+        match &self.tsv_text {
+            Some(text) => cell.with_tsv_text(&change(text)),
+            None => cell,
+        }
     }
 
     /// Appends a comma and more text to the cell.
     pub(crate) fn and(self, more: &str) -> Self {
-        Self::toned(format!("{}, {more}", self.text), self.tone)
+        self.map_text(|text| format!("{text}, {more}"))
     }
 
     /// Changes the cell's colour.
@@ -74,7 +93,7 @@ impl Cell {
 
     /// Prepends a name to the cell's text.
     pub(crate) fn after(self, name: &str) -> Self {
-        Self::toned(format!("{name} {}", self.text), self.tone)
+        self.map_text(|text| format!("{name} {text}"))
     }
 }
 
@@ -88,8 +107,8 @@ impl Table {
     /// Creates an empty table. A title that starts with `+` marks a wide column.
     pub(crate) fn new(titles: &[&'static str]) -> Self {
         let columns = titles.iter().map(|title| match title.strip_prefix('+') {
-            Some(title) => Column { title: title.into(), wide: true },
-            None => Column { title: (*title).into(), wide: false },
+            Some(title) => Column { title: title.into(), tsv_name: None, wide: true },
+            None => Column { title: (*title).into(), tsv_name: None, wide: false },
         });
         Self { columns: columns.collect(), rows: Vec::new(), spare: &[] }
     }
@@ -97,6 +116,14 @@ impl Table {
     /// Sets the columns that may be dropped on a narrow terminal, least important first.
     pub(crate) fn sparing(self, spare: &'static [&'static str]) -> Self {
         Self { spare, ..self }
+    }
+
+    /// Sets the name that the column titled `title` has in TSV output. Scripts depend on that name,
+    /// so it stays fixed when the title is reworded.
+    pub(crate) fn with_tsv_name(mut self, title: &str, name: &'static str) -> Self {
+        let column = self.columns.iter_mut().find(|column| column.title == title);
+        column.expect("the table must have a column with this title").tsv_name = Some(name);
+        self
     }
 
     /// Adds a row, which must have one cell per column.
@@ -110,7 +137,7 @@ impl Table {
         assert_eq!(cells.len(), self.rows.len(), "a column must have one cell per row");
         let found = self.columns.iter().position(|column| column.title == before);
         let at = found.unwrap_or(self.columns.len());
-        self.columns.insert(at, Column { title: title.into(), wide: false });
+        self.columns.insert(at, Column { title: title.into(), tsv_name: None, wide: false });
         for (row, cell) in self.rows.iter_mut().zip(cells) {
             row.insert(at, cell);
         }
@@ -203,12 +230,13 @@ impl Table {
             .iter()
             .map(|column| {
                 let title = column.title.split(" (").next().unwrap_or_default();
-                title.to_lowercase().replace(' ', "_")
+                column.tsv_name.unwrap_or(title).to_lowercase().replace(' ', "_")
             })
             .collect();
         let mut text = titles.join("\t") + "\n";
         for row in &self.rows {
-            let cells: Vec<&str> = row.iter().map(|cell| cell.text.as_str()).collect();
+            let cells: Vec<&str> =
+                row.iter().map(|cell| cell.tsv_text.as_deref().unwrap_or(&cell.text)).collect();
             text += &(cells.join("\t") + "\n");
         }
         text
@@ -346,5 +374,14 @@ mod tests {
     #[test]
     fn tsv_has_every_column() {
         assert_eq!(table().tsv(), "node\tuid\tstate\nn1\tab\tup\n节点2\tcd\tdown\n");
+    }
+
+    #[test]
+    fn tsv_names_and_texts_are_independent_of_the_displayed_ones() {
+        let mut table = Table::new(&["NODE", "+STATE"]).with_tsv_name("STATE", "is");
+        let state = Cell::from("new").with_tsv_text("old").and("draining").after("n1");
+        table.row(vec!["n1".into(), state.marked(Tone::Warning)]);
+        assert_eq!(table.aligned(true, false), "NODE  STATE\nn1    n1 new, draining\n");
+        assert_eq!(table.tsv(), "node\tis\nn1\tn1 old, draining\n");
     }
 }

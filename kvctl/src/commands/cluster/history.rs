@@ -38,6 +38,7 @@ pub(crate) async fn run(settings: &Settings, connection: &Connection) -> Result<
     let view = connection.view().await?;
     let rings = rings(&view, &ops);
     let mut table = Table::new(&["RING", "LAYOUT", "SINCE", "OP", "STATE", "BY", "CHANGES"])
+        .with_tsv_name("CHANGES", "what")
         .sparing(&["LAYOUT", "BY", "STATE", "OP"]);
     for it in &rings {
         let or_dash = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".to_owned());

@@ -204,6 +204,7 @@ pub(crate) fn table(settings: &Settings, now_ms: u64, nodes: &[NodeView]) -> Tab
         "+PROTOCOL",
         "+WHY",
     ])
+    .with_tsv_name("STATE AGE", "for")
     .sparing(&["ADDRESS", "FAIR", "KEYS", "CHECKED", "ZONE", "DEV", "SHARE"]);
     for node in nodes {
         let stats = node.stats.as_ref();
@@ -264,7 +265,9 @@ pub(crate) fn membership_name(membership: Membership) -> &'static str {
 /// Formats a node's state with its symbol, its read quorum eligibility and any membership change.
 pub(crate) fn node_state_cell(settings: &Settings, node: &NodeView) -> Cell {
     let mut cell = match lost_data(node) {
-        Some(true) if node.state() == NodeState::Up => Cell::toned("up, syncing", Tone::Warning),
+        Some(true) if node.state() == NodeState::Up => {
+            Cell::toned("up, syncing", Tone::Warning).with_tsv_text("up, no vote")
+        }
         _ => state_cell(settings, node.state()),
     };
     if membership_name(node.membership()) != MEMBER {
@@ -361,7 +364,7 @@ fn sort(nodes: &mut [NodeView], order: NodeOrder) {
 
 fn details(settings: &Settings, now_ms: u64, node: &NodeView) -> Table {
     let mut table = Table::new(&["FIELD", "VALUE"]);
-    let mut field = |name: &str, value: Cell| table.row(vec![name.into(), value]);
+    let mut field = |name: &str, value: Cell| table.row(vec![label_cell(name), value]);
     field("name", node.name.clone().into());
     field("uid", hex(&node.uid).into());
     field("address", node.address.clone().into());
@@ -378,23 +381,27 @@ fn details(settings: &Settings, now_ms: u64, node: &NodeView) -> Table {
     field("copies", node.copies.to_string().into());
     let ring = node.layout.as_ref().map(|layout| format!("{} ({})", layout.depth, hex(&layout.id)));
     field("ring", ring.unwrap_or_else(|| "?".into()).into());
-    field("lag", lag_in_full(now_ms, node.lag.as_ref()).into());
+    field("lag", lag_in_full(now_ms, node.lag.as_ref()));
     field("checked", checked(now_ms, node).into());
     let round_trip = (node.latency_us > 0).then_some(node.latency_us);
     field("round trip", millis(round_trip).into());
     field("version", build(node).unwrap_or_else(|| "?".into()).into());
     field("protocol", protocol_level(node).map_or("?".into(), |level| level.to_string()).into());
     let Some(stats) = &node.stats else {
-        field("stats", "? (never reported)".into());
+        field("stats", Cell::from("? (never reported)").with_tsv_text("? (never heard)"));
         return table;
     };
     let (get, put) = (latency(stats.get_latency.as_ref()), latency(stats.put_latency.as_ref()));
     let disk = disk_percent(stats).map_or_else(
-        || "?".to_owned(),
+        || Cell::from("?"),
         |used| {
             let (free, total) = (size(stats.disk_free_bytes), size(stats.disk_total_bytes));
-            let full = if stats.disk_full { ", rejecting writes" } else { "" };
-            format!("{used}%, {free} of {total} free{full}")
+            let usage = format!("{used}%, {free} of {total} free");
+            match stats.disk_full {
+                true => Cell::from(format!("{usage}, rejecting writes"))
+                    .with_tsv_text(&format!("{usage}, takes no puts")),
+                false => Cell::from(usage),
+            }
         },
     );
     let (hints, hint_bytes) = held(stats);
@@ -414,13 +421,22 @@ fn details(settings: &Settings, now_ms: u64, node: &NodeView) -> Table {
         ("keys", stats.keys.to_string()),
         ("hints held", format!("{hints}, {}", size(hint_bytes))),
         ("data", size(stats.data_bytes)),
-        ("disk", disk),
-        ("bad records", stats.bad_records.to_string()),
-        ("reported at", some_time(node.stats_at_ms).unwrap_or_else(|| "?".into())),
     ] {
         field(name, value.into());
     }
+    field("disk", disk);
+    field("bad records", stats.bad_records.to_string().into());
+    field("reported at", some_time(node.stats_at_ms).unwrap_or_else(|| "?".into()).into());
     table
+}
+
+/// Formats a field label of `nodes show`. Two fields have a different label in TSV output.
+fn label_cell(name: &str) -> Cell {
+    match name {
+        "state age" => Cell::from(name).with_tsv_text("for"),
+        "reported at" => Cell::from(name).with_tsv_text("heard at"),
+        _ => Cell::from(name),
+    }
 }
 
 /// Returns whether a member has reported that it cannot send requests to the node.
@@ -468,16 +484,20 @@ pub(crate) fn disagreements(settings: &Settings, view: &ClusterView) -> String {
 }
 
 /// Describes a node's lag in detail. Unknown lag is never shown as zero.
-fn lag_in_full(now_ms: u64, lag: Option<&proto::v1::Lag>) -> String {
+fn lag_in_full(now_ms: u64, lag: Option<&proto::v1::Lag>) -> Cell {
     let Some(lag) = lag else { return "?".into() };
     let unheard = lag.unheard.join(", ");
     match lasting(now_ms, lag.since_ms) {
-        None if !unheard.is_empty() => format!("? (no response from {unheard})"),
-        None if lag.more => "? (some missed writes have no hints)".into(),
+        None if !unheard.is_empty() => Cell::from(format!("? (no response from {unheard})"))
+            .with_tsv_text(&format!("? ({unheard} not heard)")),
+        None if lag.more => Cell::from("? (some missed writes have no hints)")
+            .with_tsv_text("? (not every write it missed was kept)"),
         None => "0".into(),
         Some(age) => {
             let more = if lag.more || !unheard.is_empty() { " or more" } else { "" };
-            format!("{age}{more}, {} keys, {} of pending hints", lag.keys, size(lag.bytes))
+            let amount = format!("{age}{more}, {} keys, {}", lag.keys, size(lag.bytes));
+            Cell::from(format!("{amount} of pending hints"))
+                .with_tsv_text(&format!("{amount} kept for it"))
         }
     }
 }
@@ -731,7 +751,7 @@ mod tests {
         let hints = vec![proto::v1::HintTotal { keys: 3, bytes: 500, ..Default::default() }];
         seen.stats = Some(NodeStats { hints, lost_data: true, ..Default::default() });
         let row = table(&settings(), 200_000, std::slice::from_ref(&seen)).tsv();
-        assert!(row.contains("n1\ta\tup, syncing\t50.0%\t50.0%\t0%\t3m12s\t2m40s\t"), "{row}");
+        assert!(row.contains("n1\ta\tup, no vote\t50.0%\t50.0%\t0%\t3m12s\t2m40s\t"), "{row}");
         let json = serde_json::to_value(Node::of(&seen, 200_000)).unwrap();
         assert_eq!((&json["lag_ms"], &json["lag_known"]), (&192_000.into(), &true.into()));
         assert_eq!((&json["checked_ms"], &json["lost_data"]), (&160_000.into(), &true.into()));
@@ -766,5 +786,27 @@ mod tests {
         assert_eq!(cell(0.44, 0.5), Cell::toned("-12% !", Tone::Warning));
         assert_eq!(cell(0.499, 0.5), "0%".into());
         assert_eq!(cell(0.5, 0.0), "-".into());
+    }
+
+    #[test]
+    fn tsv_names_and_labels_are_stable() {
+        assert_eq!(
+            table(&settings(), 0, &[]).tsv(),
+            "node\tzone\tstate\tshare\tfair\tdev\tlag\tchecked\tkeys\tdisk\taddress\tfor\tgets\t\
+             puts\tget_p99\tput_p99\thints\tdata\tversion\tprotocol\twhy\n"
+        );
+        let mut seen = node("n1", 0.5, NodeState::Up);
+        assert!(details(&settings(), 0, &seen).tsv().ends_with("\nstats\t? (never heard)\n"));
+        seen.draining = true;
+        seen.stats = Some(NodeStats { lost_data: true, ..Default::default() });
+        seen.lag = Some(proto::v1::Lag { unheard: vec!["n2".into()], ..Default::default() });
+        let fields = details(&settings(), 0, &seen);
+        let (tsv, shown) = (fields.tsv(), fields.aligned(false, false));
+        for line in
+            ["\nstate\tup, no vote, draining\n", "\nfor\t", "\nlag\t? (n2 not heard)\n", "\nheard at\t"]
+        {
+            assert!(tsv.contains(line), "{line:?} is missing from:\n{tsv}");
+        }
+        assert!(shown.contains("up, syncing, draining") && shown.contains("state age"), "{shown}");
     }
 }

@@ -85,22 +85,30 @@ fn print(settings: &Settings, schema: &'static str, reply: &CertsReply) -> Resul
 
 fn table(nodes: &[CertsView], now: i64) -> Table {
     let mut table = Table::new(&["NODE", "CERTIFICATE", "EXPIRES IN", "SIGNED BY", "ACCESS", "ERROR"])
+        .with_tsv_name("EXPIRES IN", "ends_in")
         .sparing(&["ACCESS", "SIGNED BY", "CERTIFICATE"]);
     for view in nodes {
-        let subject = if view.tls { &view.subject } else { "none (TLS disabled)" };
+        let subject = match view.tls {
+            true => Cell::from(view.subject.as_str()),
+            false => Cell::from("none (TLS disabled)").with_tsv_text("none: not secured"),
+        };
+        let access = match view.access {
+            true => Cell::from("access file").with_tsv_text("by file"),
+            false => Cell::from("unrestricted").with_tsv_text("everybody"),
+        };
         let issuer = if view.tls { &view.issuer } else { "-" };
         let ends = match (view.tls, view.not_after - now) {
             (false, _) => Cell::from("-"),
-            (true, ..0) => Cell::toned("expired".to_owned(), Tone::Alarm),
+            (true, ..0) => Cell::toned("expired", Tone::Alarm).with_tsv_text("it has ended"),
             (true, left @ ..SOON_SECONDS) => Cell::toned(span(left as u64), Tone::Alarm),
             (true, left) => span(left as u64).into(),
         };
         table.row(vec![
             view.node.as_str().into(),
-            subject.into(),
+            subject,
             ends,
             issuer.into(),
-            if view.access { "access file" } else { "unrestricted" }.into(),
+            access,
             Cell::toned(view.error.clone(), Tone::Alarm),
         ]);
     }
@@ -120,5 +128,29 @@ fn json(view: &CertsView) -> CertJson {
         read_at: at(view.read_at_ms),
         access: view.access,
         error: error(&view.error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tsv_output_is_stable() {
+        let plain = CertsView { node: "n1".into(), ..Default::default() };
+        let expired = CertsView {
+            node: "n2".into(),
+            tls: true,
+            subject: "n2".into(),
+            issuer: "ca".into(),
+            access: true,
+            ..Default::default()
+        };
+        assert_eq!(
+            table(&[plain, expired], 1).tsv(),
+            "node\tcertificate\tends_in\tsigned_by\taccess\terror\n\
+             n1\tnone: not secured\t-\t-\teverybody\t\n\
+             n2\tn2\tit has ended\tca\tby file\t\n"
+        );
     }
 }

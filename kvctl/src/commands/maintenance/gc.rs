@@ -75,6 +75,8 @@ impl Job for GcView {
             "COLLECTED",
             "WHY OTHERS ARE KEPT",
         ])
+        .with_tsv_name("LAST SCAN", "last_walk")
+        .with_tsv_name("COLLECTED", "reaped")
         .sparing(&["COLLECTED", "LAST SCAN"]);
         for view in nodes {
             let why = match view.error.as_str() {
@@ -132,5 +134,13 @@ mod tests {
         assert_eq!(of(false, 5, 9, "waits for n3"), ("waiting", true));
         assert_eq!(of(false, 0, 0, ""), ("never", true));
         assert_eq!(of(false, 0, 0, "connection refused"), ("unknown", false));
+    }
+
+    #[test]
+    fn tsv_header_is_stable() {
+        assert_eq!(
+            GcView::table(&[], 0).tsv(),
+            "node\tstate\tlast_walk\ttombstones\twaiting\treaped\twhy_others_are_kept\n"
+        );
     }
 }

@@ -136,7 +136,11 @@ fn rows(node: &NodeHints) -> Vec<Vec<Cell>> {
             hint.keys.to_string().into(),
             size(hint.bytes).into(),
             since.into(),
-            if hint.overflowed { "overflowed: some writes have no hints" } else { "" }.into(),
+            match hint.overflowed {
+                true => Cell::from("overflowed: some writes have no hints")
+                    .with_tsv_text("more is missing"),
+                false => Cell::default(),
+            },
         ]
     };
     node.hints.iter().map(row).collect()

@@ -338,7 +338,7 @@ fn print_waited(
         WaitFor::InSync => "in_sync",
         WaitFor::Left => "left",
     };
-    let mut table = Table::new(&["NODE", "STATE", "WAITED"]);
+    let mut table = Table::new(&["NODE", "STATE", "WAITED"]).with_tsv_name("STATE", "is");
     let state = target_name(args.target);
     table.row(vec![args.node.as_str().into(), state.into(), duration::format(waited).into()]);
     let names = vec![args.node.clone()];

@@ -52,6 +52,7 @@ pub(crate) fn table(settings: &Settings, ops: &[Op]) -> Table {
         "OP", "STATE", "CHANGES", "DONE", "COPIES", "DATA", "RATE", "ETA", "STUCK", "BY", "AGE",
         "+NAMED", "+CLOSED",
     ])
+    .with_tsv_name("CHANGES", "what")
     .sparing(&["BY", "RATE", "DATA", "COPIES", "AGE", "ETA"]);
     let now = now_ms();
     for op in ops {
@@ -106,5 +107,19 @@ fn stuck_cell(op: &Op) -> Cell {
     match stuck_count(op) {
         0 => "0".into(),
         stuck => Cell::toned(stuck.to_string(), Tone::Warning),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tsv_header_is_stable() {
+        let settings = Settings::resolve(&crate::args::Global::default(), &|_| None).unwrap();
+        assert_eq!(
+            table(&settings, &[]).tsv(),
+            "op\tstate\twhat\tdone\tcopies\tdata\trate\teta\tstuck\tby\tage\tnamed\tclosed\n"
+        );
     }
 }

@@ -327,7 +327,8 @@ impl OperationJson {
 fn table(rows: &[(&'static str, Histogram<u64>, u64)], seconds: f64) -> Table {
     let titles =
         ["OPERATION", "ANSWERED", "RATE", "P50", "P90", "P99", "P99.9", "MAX", "FAILED", "+MEAN"];
-    let mut table = Table::new(&titles).sparing(&["P90", "ANSWERED"]);
+    let mut table =
+        Table::new(&titles).with_tsv_name("OPERATION", "what").sparing(&["P90", "ANSWERED"]);
     for (name, latencies, failed) in rows {
         let shown = |us: Option<u64>| Cell::from(us.map_or_else(|| "-".to_owned(), latency));
         let tone = if *failed > 0 { Tone::Alarm } else { Tone::Plain };
@@ -389,5 +390,11 @@ mod tests {
         let mut none = Measured { counts: Counts::new(), ..measured(None) };
         none.counts.failed(Operation::Put, &failure);
         assert_eq!(none.exit(&sloppy, &options(None)), Exit::QuorumUnmet);
+    }
+
+    #[test]
+    fn tsv_header_is_stable() {
+        let header = "what\tanswered\trate\tp50\tp90\tp99\tp99.9\tmax\tfailed\tmean\n";
+        assert_eq!(table(&[], 1.0).tsv(), header);
     }
 }
