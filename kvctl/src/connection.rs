@@ -506,7 +506,8 @@ fn advice_for_tls(why: &str) -> &'static str {
     if why.contains("does not use TLS") {
         "remove --tls-ca (or KVCTL_TLS_CA, or tls.ca in the profile), or start the nodes with \
          --tls-cert"
-    } else if why.contains("requires TLS") {
+    } else if why.contains("requires TLS") || why.contains("speaks TLS") {
+        // The first phrase comes from the dialer, and the second from a node's listener.
         "kvctl --tls-ca FILE status"
     } else if why.contains("our certificate") || why.contains("client certificate") {
         "use a client certificate that is currently valid and signed by a CA that the nodes trust\n\
@@ -550,5 +551,23 @@ mod tests {
         assert!(why_closed(&detail(ErrorCode::QuorumUnmet)).is_none());
         assert!(in_doubt(&Status::deadline_exceeded("x")));
         assert!(!in_doubt(&detail(ErrorCode::QuorumUnmet)));
+    }
+
+    #[test]
+    fn tls_advice_matches_the_reason() {
+        for why in ["requires TLS: specify the CA", "speaks TLS: connect over https"] {
+            assert_eq!(advice_for_tls(why), "kvctl --tls-ca FILE status", "{why}");
+        }
+        for (why, advice) in [
+            ("does not use TLS", "remove --tls-ca"),
+            ("requires a client certificate", "use a client certificate"),
+            ("rejected our certificate: it has expired or is not valid yet", "use a client"),
+            ("presented a certificate that is not signed by a trusted CA", "specify the CA"),
+            ("presented a certificate that expired", "install new certificates"),
+            ("presented a certificate that is not valid yet", "install new certificates"),
+            ("presented a certificate for a different name", "issue node certificates"),
+        ] {
+            assert!(advice_for_tls(why).starts_with(advice), "{why}");
+        }
     }
 }
