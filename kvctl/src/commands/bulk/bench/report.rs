@@ -176,8 +176,12 @@ impl Measured {
     pub(super) fn exit(&self, keyspace: &Keyspace, options: &RequestOptions) -> Exit {
         let Counts { old, damaged, .. } = self.counts;
         let (r, w) = (options.r.unwrap_or(keyspace.r), options.w.unwrap_or(keyspace.w));
-        // Other configurations allow a get to miss the last put.
-        let must_be_new = keyspace.mode() == Mode::Strict && r + w > keyspace.n;
+        let must_be_new = match keyspace.mode() {
+            // A linearizable request waits for a majority even if `r` or `w` is lower.
+            Mode::Linearizable => true,
+            Mode::Strict => r + w > keyspace.n,
+            Mode::Sloppy | Mode::Unspecified => false,
+        };
         let is_wrong = self.verified.is_some_and(|it| it.lost + it.damaged > 0);
         if is_wrong || damaged > 0 || (old > 0 && must_be_new) {
             return Exit::No;
@@ -384,6 +388,10 @@ mod tests {
         assert_eq!(old.exit(&keyspace, &options(None)), Exit::No);
         assert_eq!(old.exit(&sloppy, &options(None)), Exit::Ok, "a sloppy keyspace allows stale reads");
         assert_eq!(old.exit(&keyspace, &options(Some(1))), Exit::Ok, "R=1 allows stale reads");
+        let linearizable = Keyspace { mode: Mode::Linearizable as i32, ..keyspace.clone() };
+        for r in [None, Some(1)] {
+            assert_eq!(old.exit(&linearizable, &options(r)), Exit::No, "stale read with R={r:?}");
+        }
         let failure = Failure::new(Exit::QuorumUnmet, "QUORUM_UNMET", "x");
         old.counts.failed(Operation::Put, &failure);
         assert_eq!(old.exit(&sloppy, &options(None)), Exit::Partial);
