@@ -54,7 +54,7 @@ pub(crate) async fn run(
 
 fn sentences(meaning: &QuorumMeaning, partitions: u32) -> Vec<Sentence> {
     let QuorumMeaning { n, r, w, .. } = *meaning;
-    let is_sloppy = meaning.mode() != Mode::Strict;
+    let is_sloppy = !matches!(meaning.mode(), Mode::Strict | Mode::Linearizable);
     let nodes = |count: u32| match count {
         1 => "1 node".to_owned(),
         count => format!("{count} nodes"),
@@ -140,5 +140,10 @@ mod tests {
             "all requests can be served; additional node failures tolerated: 1 for gets, 0 for \
              puts"
         );
+    }
+
+    #[test]
+    fn linearizable_mode_is_not_described_as_sloppy() {
+        assert_eq!(said(3, 2, 2, Mode::Linearizable), said(3, 2, 2, Mode::Strict));
     }
 }

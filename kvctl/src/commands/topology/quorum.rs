@@ -142,7 +142,8 @@ fn reads(meaning: &QuorumMeaning) -> &'static str {
     match meaning.mode() {
         _ if meaning.overlaps => "see the last write",
         Mode::Strict => "may miss the last write (R+W is at most N)",
-        _ => "may miss the last write (sloppy)",
+        Mode::Linearizable => "see the last write",
+        Mode::Sloppy | Mode::Unspecified => "may miss the last write (sloppy)",
     }
 }
 
@@ -217,5 +218,11 @@ mod tests {
                 .ends_with("reads see the last write -> may miss the last write (sloppy)")
         );
         assert_eq!(quorum(&now, &now), "N3 R2 W3 strict");
+    }
+
+    #[test]
+    fn linearizable_reads_see_the_last_write() {
+        let meaning = QuorumMeaning { mode: Mode::Linearizable as i32, ..Default::default() };
+        assert_eq!(reads(&meaning), "see the last write");
     }
 }
