@@ -1,6 +1,6 @@
-//! What the dashboard costs: a frame of a thousand nodes, and the processor while it follows twelve.
+//! Measures the time to render 1,000 nodes and the CPU usage while monitoring 12 nodes.
 //!
-//! `cargo bench -p kvtop` prints both. docs/kvtop.md has figures and how they are read.
+//! Run it with `cargo bench -p kvtop`. The results are documented in docs/reference/kvtop.md.
 
 #[path = "../tests/ui/fixture/mod.rs"]
 mod fixture;
@@ -26,14 +26,14 @@ const VIEWS: [(&str, Action); 8] = [
     ("log", Action::Log),
 ];
 
-/// Frames of each view. The median is told, and the slowest.
+/// Number of frames rendered per view. The median and maximum times are reported.
 const FRAMES: u64 = 31;
 
-/// Processor time is counted for so long.
+/// How long CPU time is measured for each view.
 const FOLLOWED: Duration = Duration::from_secs(30);
 
 fn main() {
-    // Cargo gives an argument of its own.
+    // Skip the benchmark when Cargo runs it in test mode.
     if std::env::args().any(|arg| arg == "--test") {
         return;
     }
@@ -46,7 +46,7 @@ fn frames() {
     let scene =
         Scene { joining: (991..=1_000).collect(), bits: 15, ..Scene::new(1_000, &[7, 700]) };
     let mut app = followed_closely(&scene, 5);
-    println!("1,000 nodes, 32,768 partitions; ms: median and slowest of {FRAMES}");
+    println!("1,000 nodes, 32,768 partitions; median and maximum of {FRAMES} frames, in ms");
     println!("{:<10} {:>14} {:>14}", "view", "160x48", "80x24");
     for (name, action) in VIEWS {
         app.update(Event::Key(action), app.now);
@@ -65,7 +65,7 @@ fn frames() {
         sample(&mut app, view, START + second * 1_000);
         begun.elapsed()
     });
-    println!("{:<10} {:>14}", "a sample", in_words(taken));
+    println!("{:<10} {:>14}", "sample", in_words(taken));
 }
 
 fn in_words(times: impl Iterator<Item = Duration>) -> String {
@@ -74,14 +74,15 @@ fn in_words(times: impl Iterator<Item = Duration>) -> String {
     format!("{:.1} {:.1}", times[times.len() / 2], times[times.len() - 1])
 }
 
-/// The program itself in a terminal, as `script` gives it, beside twelve nodes that are played here.
+/// Measures the CPU usage of the kvtop binary against twelve fake nodes, in a terminal provided by
+/// `script`.
 fn processor() {
     let (sender, scene) = watch::channel(Arc::new(Scene::new(12, &[7])));
     let fakes: Vec<Fake> =
         (1..=12).map(|node| Fake::start("127.0.0.1:0", node, scene.clone())).collect();
     let addresses = fakes.iter().map(|fake| fake.address.clone()).collect();
     sender.send_replace(Arc::new(Scene { addresses, ..Scene::new(12, &[7]) }));
-    println!("12 nodes, a sample a second, 160x48: processor in {} s", FOLLOWED.as_secs());
+    println!("12 nodes, one sample per second, 160x48: CPU time over {} s", FOLLOWED.as_secs());
     for name in ["overview", "ring", "requests"] {
         let program = env!("CARGO_BIN_EXE_kvtop");
         let line = format!(
@@ -95,12 +96,12 @@ fn processor() {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
-            .expect("script, of util-linux");
-        let mut out = std::io::BufReader::new(child.stdout.take().expect("piped"));
+            .expect("failed to run `script` from util-linux");
+        let mut out = std::io::BufReader::new(child.stdout.take().expect("stdout is piped"));
         let mut pid = String::new();
-        std::io::BufRead::read_line(&mut out, &mut pid).expect("its number");
+        std::io::BufRead::read_line(&mut out, &mut pid).expect("failed to read kvtop's process ID");
         let written = std::thread::spawn(move || std::io::copy(&mut out, &mut std::io::sink()));
-        // It has begun, found the node and drawn: that is not what is measured.
+        // Exclude startup, connecting and the first frame from the measurement.
         std::thread::sleep(Duration::from_secs(3));
         let before = processor_ms(pid.trim());
         std::thread::sleep(FOLLOWED);
@@ -114,9 +115,9 @@ fn processor() {
     }
 }
 
-/// Processor time that a process has used, in the kernel's steps of 10 ms.
+/// Returns the CPU time that a process has used, in milliseconds, with a resolution of 10 ms.
 fn processor_ms(pid: &str) -> u64 {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("it runs");
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("kvtop is still running");
     let fields = stat.rsplit(')').next().unwrap_or_default();
     let ticks = |at: usize| fields.split_whitespace().nth(at).and_then(|it| it.parse().ok());
     10 * (ticks(11).unwrap_or(0) + ticks(12).unwrap_or(0))

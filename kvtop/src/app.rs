@@ -1,4 +1,4 @@
-//! What the dashboard is showing, and how each event changes it.
+//! The dashboard's UI state and event handling.
 
 mod choices;
 mod command;
@@ -19,55 +19,56 @@ use crate::keymap::{Action, Edit};
 use crate::state::{Cluster, Entry, Filter, Millis, Node, Past, Sort, Uid, Wanted};
 use std::collections::BTreeMap;
 
-/// Interval bounds, as the server has them.
+/// Bounds of the sampling interval. They match the bounds that the server enforces.
 pub const INTERVAL_MIN: Millis = 250;
 pub const INTERVAL_MAX: Millis = 60_000;
 
 const INTERVALS: [Millis; 8] =
     [INTERVAL_MIN, 500, 1_000, 2_000, 5_000, 10_000, 30_000, INTERVAL_MAX];
 
-/// What charts may span.
+/// The selectable time spans for charts.
 const SPANS: [Millis; 3] = [2 * 60_000, 10 * 60_000, 30 * 60_000];
 
-/// The help scrolls no further than this.
+/// Maximum scroll offset of the help screen, in lines.
 const HELP_SCROLL_MAX: u16 = 60;
 
-/// Rows that a page has.
+/// Number of rows that Page Up and Page Down scroll by.
 const PAGE: isize = 10;
 
-/// What the caller must do after an event.
+/// A side effect that the caller must perform after an event has been handled.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Effect {
     None,
-    /// Ask for samples at this interval.
+    /// Change the sampling interval.
     Interval(Millis),
-    /// Have the terminal tell of the mouse, or not.
+    /// Enable or disable mouse reporting in the terminal.
     Mouse(bool),
-    /// Give this to the terminal to be pasted elsewhere.
+    /// Copy this text to the clipboard.
     Copy(String),
-    /// Ask the cluster this, as request of that number.
+    /// Send a request to the cluster, tagged with this request ID.
     Ask(u64, Request),
-    /// Run kvctl with these words, as run of that number, in place of any other.
+    /// Run kvctl with this run ID and these arguments, replacing any running command.
     Run(u64, Vec<String>),
-    /// End what runs.
+    /// Stop the running kvctl command.
     Stop,
-    /// Find out what the last of these words may become.
+    /// Look up completions for the last of these arguments.
     Complete(Vec<String>),
     Quit,
 }
 
-/// What may be done besides looking.
+/// The kinds of commands that the user may run from the dashboard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Rights {
-    /// There is no cluster, only a recording.
+    /// No commands are allowed, because a recording is being replayed.
     None,
-    /// Commands that only read.
+    /// Only read-only commands are allowed.
     Read,
-    /// Anything, in the cluster whose id begins so; whoever changes a protected profile has to name it.
+    /// All commands are allowed on the cluster whose ID starts with `cluster_id`. If the profile is
+    /// protected, `protected` holds its name, which the user must type to confirm a change.
     Admin { cluster_id: String, protected: Option<String> },
 }
 
-/// What fills the screen.
+/// The view that fills the screen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Screen {
     Overview,
@@ -78,12 +79,12 @@ pub enum Screen {
     Requests,
     Moves,
     Log,
-    /// The selected node.
+    /// The detail view of the selected node.
     Node,
 }
 
 impl Screen {
-    /// What it shows besides the cluster itself.
+    /// Returns the details that this screen needs in addition to cluster samples.
     fn wants(self) -> Wanted {
         let none = Wanted::default();
         match self {
@@ -98,20 +99,20 @@ impl Screen {
     }
 }
 
-/// The connection.
+/// The state of the connection to the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Link {
-    /// None so far.
+    /// No connection has been established yet.
     Connecting,
     Live,
-    /// Gone: the endpoint, and why.
+    /// The connection to `endpoint` was lost.
     Lost {
         endpoint: String,
         why: String,
     },
 }
 
-/// An endpoint that is being tried.
+/// A connection attempt in progress.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Attempt {
     pub endpoint: String,
@@ -119,7 +120,7 @@ pub struct Attempt {
     pub total: usize,
 }
 
-/// The dashboard, without a screen.
+/// The dashboard's state, independent of any terminal.
 #[derive(Clone, Debug)]
 pub struct App {
     pub now: Millis,
@@ -127,56 +128,56 @@ pub struct App {
     pub interval: Millis,
     pub link: Link,
     pub attempt: Option<Attempt>,
-    /// The last endpoint that did not answer, and why.
+    /// The last endpoint that could not be reached, and the reason.
     pub failure: Option<(String, String)>,
     pub screen: Screen,
-    /// Where Esc leads from a node.
+    /// The screen that Esc returns to from the node detail view.
     behind: Screen,
     pub selected: Option<Uid>,
-    /// First line of the help, when it is open.
+    /// Scroll offset of the help screen, or `None` if it is closed.
     pub help: Option<u16>,
-    /// First line of what moves.
+    /// Scroll offset of the transfer list in the moves view.
     pub moves_from: usize,
-    /// First line of the log.
+    /// Scroll offset of the log view.
     pub events_from: usize,
-    /// The keyspace that was chosen; `None`, or one that is no more: the first.
+    /// The selected keyspace. The first keyspace is used if this is `None` or no longer exists.
     keyspace: Option<String>,
-    /// Number of samples taken in.
+    /// Number of samples received.
     pub samples: usize,
-    /// Of nodes only those are shown for which it holds.
+    /// The filter that nodes and log entries must match to be shown.
     pub filter: Filter,
-    /// Its text is being typed.
+    /// Whether the user is editing the filter.
     filtering: bool,
     pub rights: Rights,
-    /// A change on its way.
+    /// The open admin dialog, if any.
     pub dialog: Option<Dialog>,
-    /// Requests made to the cluster.
+    /// Number of admin requests sent so far, used to assign request IDs.
     requests: u64,
     pub shell: Shell,
-    /// The order that was asked for; `None`: what matters most in this view comes first.
+    /// The sort column chosen by the user. `None` selects the view's default order.
     pub sort: Option<Sort>,
-    /// It is the other way round.
+    /// Whether the sort order is reversed.
     pub reversed: bool,
-    /// The terminal tells of the mouse.
+    /// Whether mouse reporting is enabled.
     pub mouse: bool,
-    /// Which of [`SPANS`] charts have.
+    /// Index into [`SPANS`] of the current chart span.
     span: usize,
-    /// What charts show instead.
+    /// The time range that charts are zoomed to. It overrides the span.
     range: Option<(Millis, Millis)>,
-    /// Where the mouse was pressed in a chart, and where it is.
+    /// The chart times at which a mouse drag started and where it is now.
     dragged: Option<(Millis, Millis)>,
-    /// What was said last below the view, and when.
+    /// The latest notice shown in the footer, and the time it was posted.
     told: Option<(String, Millis)>,
     live: Option<Cluster>,
     past: Past,
-    /// The picture that is held, and since when.
+    /// The frozen cluster state shown while paused, and the time it refers to.
     held: Option<(Cluster, Millis)>,
-    /// Order of the nodes on screen.
+    /// Display order of the nodes.
     order: Vec<Uid>,
 }
 
 impl App {
-    /// A dashboard that will try `endpoints`, the first of them first.
+    /// Creates a dashboard that is about to try `endpoints` in order.
     pub fn new(endpoints: &[String], interval: Millis, now: Millis) -> Self {
         let attempt = endpoints.first().map(|endpoint| Attempt {
             endpoint: endpoint.clone(),
@@ -218,7 +219,7 @@ impl App {
         }
     }
 
-    /// Takes in what happened at `now`.
+    /// Handles an event that occurred at `now`.
     pub fn update(&mut self, event: Event, now: Millis) -> Effect {
         let then = if let Event::Replayed(_, then) = &event { *then } else { now };
         self.now = self.now.max(then);
@@ -262,48 +263,48 @@ impl App {
         }
     }
 
-    /// The cluster on screen: the held picture, else the last one.
+    /// Returns the displayed cluster state: the frozen state while paused, otherwise the latest.
     pub fn cluster(&self) -> Option<&Cluster> {
         self.held.as_ref().map(|(cluster, _)| cluster).or(self.live.as_ref())
     }
 
-    /// Since when the picture is held.
+    /// Returns the time at which the display is frozen, or `None` if it is not paused.
     pub fn paused_since(&self) -> Option<Millis> {
         self.held.as_ref().map(|(_, since)| *since)
     }
 
-    /// Time on screen: it stands still while the picture is held, and at the last sample when
-    /// there are no more.
+    /// Returns the displayed time. It stops while paused, and at the last sample while the
+    /// connection is lost.
     pub fn shown_now(&self) -> Millis {
         let last = self.live.as_ref().filter(|_| self.stale()).map(|cluster| cluster.received_at);
         self.paused_since().or(last).unwrap_or(self.now)
     }
 
-    /// True when the last sample no longer tells what is.
+    /// Returns whether the last sample is out of date because the connection was lost.
     pub fn stale(&self) -> bool {
         matches!(self.link, Link::Lost { .. })
     }
 
-    /// Age of the last sample.
+    /// Returns the age of the last sample.
     pub fn age(&self) -> Option<Millis> {
         self.live.as_ref().map(|cluster| self.now.saturating_sub(cluster.received_at))
     }
 
-    /// The selected node.
+    /// Returns the selected node.
     pub fn node(&self) -> Option<&Node> {
         let selected = self.selected.as_ref()?;
         self.cluster()?.nodes.iter().find(|node| node.uid == *selected)
     }
 
-    /// Begins with this on screen.
+    /// Switches to `screen`, closing the help and re-sorting the nodes.
     pub fn show(&mut self, screen: Screen) {
         self.help = None;
         self.screen = screen;
         self.sort_anew();
     }
 
-    /// What the screen shows besides the cluster itself. A layout is large, and asked for only
-    /// when the cluster names another.
+    /// Returns the details that the current screen needs in addition to cluster samples. The layout
+    /// is large, so it is requested only when the cluster reports a different layout ID.
     pub fn wants(&self) -> Wanted {
         let wanted = self.screen.wants();
         let layout = wanted.layout && self.ring_is_old();
@@ -311,7 +312,7 @@ impl App {
         Wanted { layout, keyspace: keyspace.map(str::to_owned), ..wanted }
     }
 
-    /// The same for all views together, so that a recording can be looked at in each.
+    /// Returns the details that all screens need, so that a recording can be replayed in any view.
     pub fn wants_all(&self) -> Wanted {
         Wanted {
             partitions: true,
@@ -328,7 +329,7 @@ impl App {
         self.live.as_ref().is_none_or(Cluster::ring_is_old)
     }
 
-    /// Nodes on screen, in their order.
+    /// Returns the displayed nodes in display order.
     pub fn nodes(&self) -> Vec<&Node> {
         let Some(cluster) = self.cluster() else {
             return Vec::new();
@@ -338,13 +339,13 @@ impl App {
         self.order.iter().filter_map(|uid| by_uid.get(uid).copied()).collect()
     }
 
-    /// Place of the selected node in [`Self::nodes`].
+    /// Returns the index of the selected node in [`Self::nodes`].
     pub fn selected_row(&self) -> Option<usize> {
         let selected = self.selected.as_ref()?;
         self.nodes().iter().position(|node| node.uid == *selected)
     }
 
-    /// A node's name if its address is known, else the address.
+    /// Returns the name of the node at `endpoint`, or `endpoint` itself if the node is unknown.
     pub fn name_of<'a>(&'a self, endpoint: &'a str) -> &'a str {
         let nodes = self.live.iter().flat_map(|cluster| &cluster.nodes);
         nodes
@@ -354,7 +355,7 @@ impl App {
             .unwrap_or(endpoint)
     }
 
-    /// Whether keys are letters of a text.
+    /// Returns whether key presses are currently treated as text input.
     pub fn typing(&self) -> bool {
         let dialog = || self.dialog.as_ref().is_some_and(Dialog::is_typed);
         self.filtering || self.shell.line.is_some() || dialog()
@@ -451,7 +452,7 @@ impl App {
         }
     }
 
-    /// What happened, the newest first, as far as the filter holds for it.
+    /// Returns the log entries that match the filter, newest first.
     pub fn events(&self) -> Vec<&Entry> {
         let Some(cluster) = self.cluster() else { return Vec::new() };
         let holds = |entry: &&Entry| self.filter.holds(&entry.haystack(), |_| None);

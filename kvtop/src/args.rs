@@ -1,4 +1,4 @@
-//! The command line, and what it means in this environment.
+//! Command-line arguments, combined with the environment and kvctl's configuration file.
 
 use crate::app::{INTERVAL_MAX, INTERVAL_MIN, Rights, Screen};
 use crate::state::Millis;
@@ -12,93 +12,92 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// The live dashboard of a kvd cluster.
+/// Live terminal dashboard for a kvd cluster.
 ///
-/// Shows whether reads and writes work, what is at risk and what to do next, as any one node of
-/// the cluster sees it. Only reads, unless --admin is given. Press ? for its keys.
+/// Shows whether reads and writes are available, what is at risk and what to do next, as reported
+/// by one node of the cluster. Read-only unless --admin is given. Press ? for key bindings.
 #[derive(Debug, Parser)]
 #[command(name = "kvtop", version = proto::build::description(), after_help = EXIT_CODES)]
 pub struct Args {
-    /// Profile of kvctl's config file
+    /// Profile to use from kvctl's configuration file
     #[arg(long, value_name = "NAME", env = "KVCTL_PROFILE")]
     pub profile: Option<String>,
 
-    /// A node to ask; repeat it for more. The others are learned from the first that answers
-    /// [default: those of the profile, else 127.0.0.1:7400]
+    /// Node to connect to; may be repeated. Other nodes are discovered from the first one that
+    /// responds [default: the profile's endpoints, or 127.0.0.1:7400]
     #[arg(long, value_name = "HOST:PORT", env = "KVCTL_ENDPOINTS", value_delimiter = ',',
           value_parser = endpoint)]
     pub endpoint: Vec<String>,
 
-    /// Connect by TLS, to nodes whose certificates this CA signed (PEM)
+    /// Connect over TLS and verify node certificates against this CA (PEM)
     #[arg(long, value_name = "FILE", env = "KVCTL_TLS_CA")]
     pub tls_ca: Option<PathBuf>,
 
-    /// The certificate to show, where the cluster wants one (PEM)
+    /// Client certificate, for clusters that require one (PEM)
     #[arg(long, value_name = "FILE", env = "KVCTL_TLS_CERT")]
     pub tls_cert: Option<PathBuf>,
 
-    /// Its key (PEM)
+    /// Private key for the client certificate (PEM)
     #[arg(long, value_name = "FILE", env = "KVCTL_TLS_KEY")]
     pub tls_key: Option<PathBuf>,
 
-    /// Time between samples, 0.25s to 60s
+    /// Sampling interval, from 0.25s to 60s
     #[arg(long, value_name = "TIME", default_value = "1s", value_parser = interval)]
     pub interval: Millis,
 
-    /// Begin with this view
+    /// View to show at startup
     #[arg(long, value_name = "VIEW", default_value = "overview")]
     pub view: View,
 
-    /// Use colour; signs and words carry the meaning in any case
+    /// When to use color; all information is also shown with symbols and text
     #[arg(long, value_name = "WHEN", default_value = "auto")]
     pub color: When,
 
-    /// What the terminal's background is, so that colours can be read on it
-    #[arg(long, value_name = "WHAT", default_value = "auto")]
+    /// Terminal background, used to choose readable colors
+    #[arg(long, value_name = "SHADE", default_value = "auto")]
     pub background: Ground,
 
     /// Draw with ASCII characters only
     #[arg(long)]
     pub ascii: bool,
 
-    /// Allow changes: `a` lists those of what is selected, shows the plan of one, and asks
+    /// Allow cluster changes: press `a` to choose an action, review its plan and confirm
     #[arg(long, conflicts_with_all = ["replay", "once"])]
     pub admin: bool,
 
-    /// Keep all that is told in this file, to look at it again
+    /// Record all data received from the cluster to this file, for use with --replay
     #[arg(long, value_name = "FILE", conflicts_with_all = ["replay", "once"])]
     pub record: Option<PathBuf>,
 
-    /// Show what was recorded instead of a cluster
+    /// Replay a recording instead of connecting to a cluster
     #[arg(long, value_name = "FILE")]
     pub replay: Option<PathBuf>,
 
-    /// So many times as fast as it was, 0.1 to 1000
-    #[arg(long, value_name = "TIMES", default_value = "1", requires = "replay", value_parser = speed)]
+    /// Playback speed multiplier, from 0.1 to 1000
+    #[arg(long, value_name = "FACTOR", default_value = "1", requires = "replay", value_parser = speed)]
     pub speed: f64,
 
     /// Print one frame and exit
     #[arg(long)]
     pub once: bool,
 
-    /// Form of that frame
-    #[arg(short, long, value_name = "FORM", default_value = "text", requires = "once")]
+    /// Output format for --once
+    #[arg(short, long, value_name = "FORMAT", default_value = "text", requires = "once")]
     pub output: Output,
 
-    /// Size of that frame [default: the terminal's, else 80x24]
+    /// Frame size for --once [default: the terminal size, or 80x24]
     #[arg(long, value_name = "COLSxROWS", requires = "once", value_parser = size)]
     pub size: Option<(u16, u16)>,
 
-    /// Sample this long before that frame: rates need two samples
+    /// How long to sample before printing the --once frame; rates need two samples
     #[arg(long = "for", value_name = "TIME", default_value = "2s", requires = "once", value_parser = sampling)]
     pub sampling: Duration,
 }
 
-const EXIT_CODES: &str = "\
-Exit codes of --once: 0 all is well, 11 it is not, 6 no node was reachable, 2 bad usage.
-Without --once, 0 after q. NO_COLOR turns colour off.";
+const EXIT_CODES: &str = "Exit codes with --once: 0 healthy, 11 unhealthy, 6 no node reachable, 2 usage \
+     error.\nWithout --once, quitting with q exits with 0. Set NO_COLOR to disable color.";
 
-/// A view, by name.
+/// A view that can be selected with `--view`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum View {
     Overview,
@@ -112,7 +111,7 @@ pub enum View {
 }
 
 impl View {
-    /// The screen of that name.
+    /// Returns the screen that shows this view.
     pub fn screen(self) -> Screen {
         match self {
             Self::Overview => Screen::Overview,
@@ -127,52 +126,52 @@ impl View {
     }
 }
 
-/// When to use colour.
+/// The values of `--color`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum When {
-    /// Unless NO_COLOR is set or the terminal is dumb
+    /// Use color unless NO_COLOR is set or TERM is dumb
     Auto,
     Always,
     Never,
 }
 
-/// What colours stand on.
+/// The values of `--background`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Ground {
-    /// As COLORFGBG says, which some terminals set; else colours that can be read on both
+    /// Detect from COLORFGBG; if it is not set, use colors that are readable on both
     Auto,
     Dark,
     Light,
 }
 
-/// Form of a single frame.
+/// The output format of `--once`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Output {
     /// The screen as plain text
     Text,
-    /// The screen with colours
+    /// The screen with ANSI colors
     Ansi,
-    /// The facts, for programs
+    /// The underlying data as JSON, for scripts
     Json,
 }
 
-/// How to connect to the cluster.
+/// Options for connecting to the cluster.
 #[derive(Clone, Debug)]
 pub struct ConnectOptions {
-    /// Nodes to ask first.
+    /// The endpoints to try first.
     pub endpoints: Vec<String>,
-    /// The files that secure the connection. Read for each connection anew: a dashboard stays open for
-    /// longer than some certificates are good.
+    /// The TLS files. They are reloaded for every connection, because a dashboard can stay open for
+    /// longer than a certificate is valid.
     pub tls: ClientFiles,
     /// Name of the profile in use, if there is one.
     pub profile: Option<String>,
-    /// Whoever changes something has to name it.
+    /// Whether the user must type the profile name to confirm a change.
     pub protected: bool,
-    /// Start of the id of the only cluster it is for; empty: of any.
+    /// A prefix of the cluster ID that the profile is restricted to. Empty matches any cluster.
     pub cluster_id: String,
 }
 
-/// Which profiles are protected.
+/// The `protected` setting of each profile in the configuration file.
 #[derive(Debug, Default, Deserialize)]
 struct Guards {
     #[serde(default)]
@@ -186,7 +185,7 @@ struct Guard {
 }
 
 impl ConnectOptions {
-    /// To these endpoints, secured by nothing.
+    /// Creates options for plaintext connections to `endpoints`.
     pub fn clear(endpoints: Vec<String>) -> Self {
         Self {
             endpoints,
@@ -199,7 +198,7 @@ impl ConnectOptions {
 }
 
 impl Args {
-    /// What the command line and the environment say, or the end of the process.
+    /// Parses the command line and the environment. Exits the process on a usage error.
     pub fn read() -> Self {
         proto::env::parse()
     }
@@ -207,7 +206,8 @@ impl Args {
     /// Resolves the connection options from flags, the environment and kvctl's configuration file.
     ///
     /// # Errors
-    /// In words, if the file or what it names cannot be used.
+    ///
+    /// Returns a message if the configuration file, the profile or the TLS files are unusable.
     pub fn connect_options(
         &self,
         variable: impl Fn(&str) -> Option<String>,
@@ -246,7 +246,7 @@ impl Args {
         Ok(ConnectOptions { endpoints, tls, profile: name, protected, cluster_id })
     }
 
-    /// What may be done besides looking.
+    /// Returns the kinds of commands that the user may run.
     pub fn rights(&self, options: &ConnectOptions) -> Rights {
         match (&self.replay, self.admin) {
             (Some(_), _) => Rights::None,
@@ -258,7 +258,7 @@ impl Args {
         }
     }
 
-    /// How things look, given what environment variables say.
+    /// Selects the theme from the flags and the environment variables.
     pub fn theme(&self, variable: impl Fn(&str) -> Option<String>) -> Theme {
         let set = filled(variable);
         let term = set("TERM").unwrap_or_default();
@@ -275,7 +275,7 @@ impl Args {
             () if term.contains("256color") => Palette::Indexed,
             () => Palette::Ansi16,
         };
-        // "foreground;background", of which 7 and 9 to 15 are light.
+        // The format is "foreground;background". Colors 7 and 9 to 15 are light.
         let told = set("COLORFGBG").and_then(|it| it.rsplit(';').next()?.parse::<u8>().ok());
         let background = match (self.background, told) {
             (Ground::Dark, _) | (Ground::Auto, Some(0..=6 | 8)) => Background::Dark,
@@ -322,7 +322,7 @@ fn speed(text: &str) -> Result<f64, String> {
 /// Parses a duration. A number without a unit is in seconds.
 fn time(text: &str) -> Result<Duration, String> {
     proto::duration::parse_or_seconds(text)
-        .ok_or_else(|| "expected a time such as 2s or 250ms".into())
+        .ok_or_else(|| "expected a duration such as 2s or 250ms".into())
 }
 
 fn size(text: &str) -> Result<(u16, u16), String> {
@@ -360,7 +360,7 @@ mod tests {
     #[test]
     fn every_kvtop_that_users_are_told_to_type_is_understood() {
         let mut said = said::everywhere("kvtop");
-        // Any other word behind the name is about the program.
+        // Without a flag after the program name, the text is prose rather than a command.
         said.retain(|it| it.words[1].starts_with('-'));
         said::assert_understood(&said, 2, |it| {
             let words = it.words.iter().map(|word| word.replace("HOST:PORT", "host:7400"));

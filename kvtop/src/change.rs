@@ -1,25 +1,25 @@
-//! What an operator can have done to the cluster, and the command of kvctl that does the same.
+//! Admin actions and their equivalent kvctl commands.
 
 use crate::state::mode_word;
 use proto::shell::quoted;
-use proto::v1::change::Change as Wanted;
+use proto::v1::change::Change as ChangeKind;
 use proto::v1::{NewMember, Plan, RemoveNode, ReplaceNode, SetKeyspace, SetNode};
 
-/// One thing to be done.
+/// An administrative action on the cluster.
 #[derive(Clone, Debug, PartialEq)]
 pub enum AdminAction {
-    /// What the cluster makes a plan of first.
-    Change(Wanted),
-    /// Whether a node takes client requests.
+    /// A change that the cluster must plan before it is applied.
+    Change(ChangeKind),
+    /// Undrains a node if `on` is true, otherwise drains it.
     Serving { node: String, on: bool },
-    /// Whether an operation moves copies.
+    /// Resumes an operation's transfers if `on` is true, otherwise pauses them.
     Moving { op: String, on: bool },
-    /// A node's copies are compared with those of the others.
+    /// Starts anti-entropy between a node and its peers.
     Repair { node: String },
 }
 
 impl AdminAction {
-    /// The command that does the same.
+    /// Returns the equivalent kvctl command.
     pub fn command(&self) -> String {
         match self {
             Self::Change(wanted) => of_change(wanted),
@@ -31,36 +31,37 @@ impl AdminAction {
         }
     }
 
-    /// What it does, where no plan says so.
+    /// Returns a description of the effects, for actions that have no plan.
     pub fn effects(&self) -> &'static [&'static str] {
         match self {
             Self::Change(_) => &[],
-            Self::Serving { on: true, .. } => &["it takes requests of clients again"],
+            Self::Serving { on: true, .. } => &["the node accepts client requests again"],
             Self::Serving { on: false, .. } => &[
-                "it finishes the requests it has and takes no new ones of clients",
-                "it stays a replica: its copies are read and written as before",
+                "the node finishes requests in flight and rejects new client requests",
+                "it remains a replica and still serves reads and writes from peers",
             ],
-            Self::Moving { on: true, .. } => &["copies move again"],
+            Self::Moving { on: true, .. } => &["data transfers resume"],
             Self::Moving { on: false, .. } => &[
-                "copies stop moving until it is resumed; nothing is lost",
-                "old homes go on to serve, and writes reach old and new ones",
+                "transfers stop until the operation is resumed; no data is lost",
+                "the old replicas keep serving, and writes go to both old and new replicas",
             ],
             Self::Repair { .. } => &[
-                "its copies are compared with those of the others, and what differs is made equal",
-                "no value is lost; it costs reads on every disk that is involved",
+                "the node's data is compared with its peers' and differences are repaired",
+                "no values are lost; this causes disk reads on every node involved",
             ],
         }
     }
 
-    /// Name of the node, keyspace or operation that it is about; empty: of all.
+    /// Returns the name of the affected node, keyspace or operation. Empty for cluster-wide
+    /// actions.
     pub fn whom(&self) -> &str {
         match self {
             Self::Change(wanted) => match wanted {
-                Wanted::Remove(RemoveNode { node, .. })
-                | Wanted::Replace(ReplaceNode { node, .. })
-                | Wanted::Set(SetNode { node, .. }) => node,
-                Wanted::SetKeyspace(SetKeyspace { name, .. }) | Wanted::DropKeyspace(name) => name,
-                Wanted::Undo(op) | Wanted::Cancel(op) => op,
+                ChangeKind::Remove(RemoveNode { node, .. })
+                | ChangeKind::Replace(ReplaceNode { node, .. })
+                | ChangeKind::Set(SetNode { node, .. }) => node,
+                ChangeKind::SetKeyspace(SetKeyspace { name, .. }) | ChangeKind::DropKeyspace(name) => name,
+                ChangeKind::Undo(op) | ChangeKind::Cancel(op) => op,
                 _ => "",
             },
             Self::Serving { node, .. } | Self::Repair { node } => node,
@@ -69,42 +70,42 @@ impl AdminAction {
     }
 }
 
-fn of_change(wanted: &Wanted) -> String {
+fn of_change(wanted: &ChangeKind) -> String {
     let dead = |dead: bool| if dead { " --dead" } else { "" };
     match wanted {
-        Wanted::Add(NewMember { name, address, zone, .. }) => {
+        ChangeKind::Add(NewMember { name, address, zone, .. }) => {
             let add = format!("kvctl nodes add {}={}", quoted(name), quoted(address));
             if zone == "default" { add } else { format!("{add} --zone {}", quoted(zone)) }
         }
-        Wanted::Remove(remove) => {
+        ChangeKind::Remove(remove) => {
             format!("kvctl nodes remove {}{}", quoted(&remove.node), dead(remove.dead))
         }
-        Wanted::Replace(replace) => {
+        ChangeKind::Replace(replace) => {
             let NewMember { name, address, .. } = replace.with.clone().unwrap_or_default();
             let [node, name, address] = [&replace.node, &name, &address].map(|it| quoted(it));
             format!("kvctl nodes replace {node} --with {name}={address}{}", dead(replace.dead))
         }
-        Wanted::Set(set) => {
+        ChangeKind::Set(set) => {
             let weight = set.weight.unwrap_or(1);
             format!("kvctl nodes set {} --weight {weight}", quoted(&set.node))
         }
-        Wanted::SetKeyspace(set) => {
+        ChangeKind::SetKeyspace(set) => {
             let (r, w) = (set.r.unwrap_or(1), set.w.unwrap_or(1));
             let command = format!("kvctl quorum set -k {} --r {r} --w {w}", quoted(&set.name));
             format!("{command} --mode {}", mode_word(set.mode()))
         }
-        Wanted::DropKeyspace(name) => format!("kvctl keyspaces delete {}", quoted(name)),
-        Wanted::Undo(op) => format!("kvctl plan create --undo {}", quoted(op)),
-        Wanted::Cancel(op) => format!("kvctl ops cancel {}", quoted(op)),
-        // Of the others kvtop makes only this.
+        ChangeKind::DropKeyspace(name) => format!("kvctl keyspaces delete {}", quoted(name)),
+        ChangeKind::Undo(op) => format!("kvctl plan create --undo {}", quoted(op)),
+        ChangeKind::Cancel(op) => format!("kvctl ops cancel {}", quoted(op)),
+        // Rebalance is the only other change that kvtop submits.
         _ => "kvctl rebalance".into(),
     }
 }
 
-/// What lacks words of the operator before it can be done.
+/// A prompt for the arguments that an action needs from the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Form {
-    /// A node more, in one of these zones.
+    /// Prompts for a new node in one of these zones.
     Add {
         zones: Vec<String>,
     },
@@ -118,26 +119,27 @@ pub enum Form {
 }
 
 impl Form {
-    /// What is to be typed.
+    /// Returns the prompt text.
     pub fn asks(&self) -> String {
         match self {
             Self::Add { zones } if zones.len() > 1 => {
                 let zones = zones.join(", ");
-                format!("the new node, running and blank: NAME=HOST:PORT ZONE; zones are {zones}")
+                format!("new node (running, empty): NAME=HOST:PORT ZONE; existing zones: {zones}")
             }
             Self::Add { .. } | Self::Replace { .. } => {
-                "the new node, running and blank: NAME=HOST:PORT".into()
+                "new node (running, empty): NAME=HOST:PORT".into()
             }
             Self::Weight { .. } => {
-                "its weight, 1 or more: twice the weight, twice the share".into()
+                "new weight (1 or more); a node's share is proportional to its weight".into()
             }
         }
     }
 
-    /// What is to be done, by what was typed.
+    /// Parses the user's input into an action.
     ///
     /// # Errors
-    /// In words, if that is not what was asked for.
+    ///
+    /// Returns a message if the input does not have the expected format.
     pub fn filled(&self, text: &str) -> Result<AdminAction, String> {
         let mut words = text.split_whitespace();
         let (first, zone) = (words.next().unwrap_or_default(), words.next());
@@ -157,18 +159,18 @@ impl Form {
                 let only = zones.first().filter(|_| zones.len() == 1);
                 let zone = zone.or(only.map(String::as_str));
                 let member = member()?;
-                let zone = zone.ok_or("expected its zone behind the address")?.to_owned();
-                Wanted::Add(NewMember { zone, ..member })
+                let zone = zone.ok_or("expected a zone after the address")?.to_owned();
+                ChangeKind::Add(NewMember { zone, ..member })
             }
-            Self::Replace { node, dead } => Wanted::Replace(ReplaceNode {
+            Self::Replace { node, dead } => ChangeKind::Replace(ReplaceNode {
                 node: node.clone(),
                 with: Some(member()?),
                 dead: *dead,
             }),
             Self::Weight { node } => {
                 let weight = text.trim().parse().ok().filter(|weight: &u32| *weight > 0);
-                let weight = weight.ok_or("expected a number of 1 or more")?;
-                Wanted::Set(SetNode {
+                let weight = weight.ok_or("expected an integer of 1 or more")?;
+                ChangeKind::Set(SetNode {
                     node: node.clone(),
                     weight: Some(weight),
                     ..Default::default()
@@ -178,26 +180,26 @@ impl Form {
     }
 }
 
-/// What the cluster is asked.
+/// An admin request to the cluster.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Request {
-    /// What a change would do. Nothing is changed.
-    Plan(Wanted),
-    /// To do what the plan says, if that is still what would be done.
+    /// Computes the plan for a change without applying it.
+    Plan(ChangeKind),
+    /// Applies a plan, provided that it is still current.
     Apply(Box<Plan>),
-    /// What needs no plan.
+    /// Performs an action that needs no plan.
     Do(AdminAction),
 }
 
-/// What comes of it.
+/// The outcome of an admin request.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Answer {
     Planned(Box<Plan>),
-    /// The cluster is no more what the plan was made for, and nothing was changed. The same anew.
+    /// The plan was out of date, so nothing was changed. Contains a new plan for the same change.
     Stale(Box<Plan>),
-    /// Done, or begun.
+    /// The action has completed or started.
     Done(String),
-    /// What went wrong, why, what is changed, what to do.
+    /// The request failed. The lines give the error, its cause, the resulting state and advice.
     Failed(Vec<String>),
 }
 
@@ -222,7 +224,7 @@ mod tests {
         assert_eq!(add(&["a", "b"], "n4=h:1 b"), command());
         assert_eq!(add(&["b"], "n4=h:1"), command());
         assert_eq!(add(&["default"], "n4=h:1"), Ok("kvctl nodes add n4=h:1".to_owned()));
-        assert!(add(&["a", "b"], "n4=h:1").is_err(), "where it is, nobody knows");
+        assert!(add(&["a", "b"], "n4=h:1").is_err(), "the zone is ambiguous");
         let weight = Form::Weight { node: "n1".into() };
         assert!(weight.filled("0").is_err() && weight.filled("-1").is_err());
         assert_eq!(weight.filled("2").unwrap().command(), "kvctl nodes set n1 --weight 2");

@@ -1,4 +1,4 @@
-//! Everything that can happen to the dashboard.
+//! The events that drive the dashboard.
 
 use crate::change::Answer;
 use crate::keymap::{self, Action, Edit};
@@ -8,37 +8,38 @@ use proto::v1::{
     ClusterView, EventsReply, LayoutView, OpsReply, PartitionsReply, RepairReply, SafetyReply,
 };
 
-/// One thing that happened.
+/// An input to the dashboard's event loop.
 #[derive(Clone, Debug)]
 pub enum Event {
-    /// A key was pressed that means something.
+    /// A bound key was pressed.
     Key(Action),
-    /// A key was pressed while text is typed.
+    /// A key was pressed during text input.
     Typed(Edit),
-    /// The mouse was pressed on something that means something.
+    /// A clickable region was clicked.
     Click(Target),
-    /// It went to this moment in a chart while it was pressed.
+    /// The mouse was dragged to this time in a chart.
     Dragged(Millis),
-    /// It is not pressed any more.
+    /// The mouse button was released.
     Dropped,
-    /// Time went by, or the terminal changed its size.
+    /// A timer fired or the terminal was resized.
     Tick,
-    /// From the network.
+    /// An update from the network.
     Feed(Feed),
-    /// From a recording, with the time of then.
+    /// An update from a recording, with the time at which it was recorded.
     Replayed(Feed, Millis),
-    /// What came of the request of that number.
+    /// The response to the admin request with this ID.
     Answer(u64, Answer),
-    /// Lines that a run of kvctl printed.
+    /// Output lines from the kvctl command with this run ID.
     Printed(u64, Vec<String>),
-    /// It has ended, and how.
+    /// The kvctl command with this run ID exited with the described status.
     Ended(u64, String),
-    /// What the last of these words may become.
+    /// The typed words, and the completion candidates for the last one.
     Completed(Vec<String>, Vec<String>),
 }
 
 impl Event {
-    /// What `key` asks for, if anything; `typing` text it is part of that.
+    /// Translates a key press into an event, if the key is bound. While `typing`, editing keys take
+    /// precedence over actions.
     pub fn of_key(key: KeyEvent, typing: bool) -> Option<Self> {
         let action = keymap::action(key).map(Self::Key);
         match keymap::edit(key).filter(|_| typing) {
@@ -48,46 +49,48 @@ impl Event {
     }
 }
 
-/// What a click asks for.
+/// The effect of clicking a region of the screen.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Target {
-    /// The same as a key.
+    /// Acts like a key press.
     Key(Action),
-    /// To select a node; to open it if it is selected.
+    /// Selects a node, or opens it if it is already selected.
     Node(Uid),
-    /// To sort by a column; the other way round if it is sorted by that.
+    /// Sorts by a column, or reverses the order if already sorted by it.
     Sort(Sort),
-    /// To see the cluster as it was then.
+    /// Shows the cluster as of this time.
     Moment(Millis),
-    /// A row or an answer of the dialog; it is taken if it has the focus.
+    /// Focuses a dialog row or button, or activates it if it already has the focus.
     Place(usize),
 }
 
-/// What the network reports.
+/// An update from the network task.
 #[derive(Clone, Debug)]
 pub enum Feed {
-    /// Tries endpoint number `position` of `total`.
+    /// A connection to endpoint number `position` of `total` is being attempted.
     Trying { endpoint: String, position: usize, total: usize },
-    /// That did not work.
+    /// A connection attempt failed.
     Failed { endpoint: String, why: String },
-    /// Nor did any other. It goes on after a pause.
+    /// All endpoints failed. The feed retries after a delay.
     Exhausted,
-    /// The cluster as a node sees it.
+    /// The cluster state as seen by the connected node.
     Sample(Box<ClusterView>),
-    /// Who holds what, asked for by a view.
+    /// The replicas of each partition. Fetched only when a view needs them.
     Partitions(Box<PartitionsReply>),
-    /// How repair goes, likewise.
+    /// The anti-entropy status. Fetched only when a view needs it.
     Repair(Box<RepairReply>),
-    /// The layout, likewise.
+    /// The layout. Fetched only when a view needs it.
     Layout(Box<LayoutView>),
-    /// What is under way and what was, likewise.
+    /// Current and past operations. Fetched only when a view needs them.
     Ops(Box<OpsReply>),
-    /// Which nodes may be stopped, likewise.
+    /// Whether each node is safe to stop. Fetched only when a view needs it.
     Safety(Box<SafetyReply>),
-    /// What happened, as every node saw it, likewise; of no node: this one cannot tell.
+    /// The event logs of all nodes. Fetched only when a view needs them. The reply lists no nodes
+    /// if the connected node does not support the request.
     Events(Box<EventsReply>),
-    /// What other values would mean for a keyspace, likewise.
+    /// The effects of alternative quorum settings for a keyspace. Fetched only when a view needs
+    /// them.
     Meanings(Meanings),
-    /// The stream that gave samples ended.
+    /// The sample stream ended.
     Lost { endpoint: String, why: String },
 }

@@ -1,5 +1,6 @@
-//! The network: finds a node that answers, follows its view of the cluster, goes on through
-//! another when that one dies. It runs beside the input loop and only ever sends it events.
+//! The network task. It finds a responsive node, streams that node's view of the cluster, and fails
+//! over to another node when the stream ends. It runs concurrently with the input loop and reports
+//! to it only through events.
 
 mod change;
 mod details;
@@ -23,54 +24,55 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-/// Events under way to the input loop. When it is full the network waits.
+/// Capacity of the event channel to the input loop. The network task waits when it is full.
 const EVENTS_MAX: usize = 16;
 
-/// A node has this long to take the connection, and as long again to answer.
+/// Timeout for connecting to a node, and separately for its response.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
 
-/// Wait this long for one endpoint before the next is tried beside it.
+/// Delay before the next endpoint is tried in parallel with those still pending.
 const RACE_STEP: Duration = Duration::from_millis(200);
 
 const PAUSE_MIN: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// A stream is lost when it is silent this long, or for three intervals.
+/// A stream is considered lost after this much silence or three intervals, whichever is longer.
 const SILENCE_MIN: Duration = Duration::from_secs(2);
 
-/// In larger clusters events are told of the last half hour only.
+/// In clusters with more nodes than this, only the last 30 minutes of events are requested.
 const ALL_EVENTS_NODES_MAX: usize = 50;
 
-/// The input loop's end of the feed. The network stops when it is dropped.
+/// The input loop's handle to the feed. Dropping it stops the network task.
 #[derive(Debug)]
 pub struct Handle {
     pub events: mpsc::Receiver<Event>,
     interval: watch::Sender<Millis>,
     wanted: watch::Sender<Wanted>,
-    /// The node that is followed, while one is.
+    /// A client for the connected node, if there is one.
     node: watch::Receiver<Option<Client>>,
-    /// For answers. The feed has ended when there is no other sender.
+    /// The sender for admin responses. It is weak so that the channel closes when the feed ends.
     answers: mpsc::WeakSender<Event>,
 }
 
 impl Handle {
-    /// Asks the node that is followed now: a request is never kept for another, later.
+    /// Sends an admin request to the currently connected node. Requests are never queued for a
+    /// later connection.
     pub fn ask(&self, number: u64, request: Request) {
         let Some(answers) = self.answers.upgrade() else { return };
         let client = self.node.borrow().clone();
         tokio::spawn(async move {
             let answer = change::ask(client, request).await;
-            // An error means that the input loop is gone.
+            // Sending fails only if the input loop has exited.
             let _ = answers.send(Event::Answer(number, answer)).await;
         });
     }
 
-    /// Asks for samples at `interval`.
+    /// Sets the sampling interval.
     pub fn pace(&self, interval: Millis) {
         self.interval.send_replace(interval);
     }
 
-    /// Asks for this besides, from now on.
+    /// Sets the details to poll in addition to the samples.
     pub fn want(&self, wanted: Wanted) {
         self.wanted.send_if_modified(|now| {
             let changes = *now != wanted;
@@ -80,7 +82,7 @@ impl Handle {
     }
 }
 
-/// Starts the network side, which first tries the endpoints of `options`.
+/// Starts the network task, which first tries the endpoints in `options`.
 pub fn start(options: ConnectOptions, interval: Millis) -> Handle {
     let (sender, events) = mpsc::channel(EVENTS_MAX);
     let (pace, paced) = watch::channel(interval);
@@ -104,18 +106,18 @@ pub fn start(options: ConnectOptions, interval: Millis) -> Handle {
 struct Follower {
     given: Vec<String>,
     tls: ClientFiles,
-    /// Addresses of all members, those that are up first.
+    /// Addresses of all members, with nodes that are up first.
     learned: Vec<String>,
-    /// Id of the cluster that is followed.
+    /// ID of the monitored cluster.
     cluster: Option<Vec<u8>>,
     interval: watch::Receiver<Millis>,
     wanted: watch::Receiver<Wanted>,
-    /// The node that is followed, for whoever wants to ask it something.
+    /// Publishes the client for the connected node, for use by admin requests.
     connected: watch::Sender<Option<Client>>,
     events: mpsc::Sender<Event>,
 }
 
-/// A node that answered, with its answer.
+/// A connection to a node, with the first sample that it returned.
 struct Found {
     endpoint: String,
     client: Client,
@@ -155,7 +157,8 @@ impl Follower {
         }
     }
 
-    /// The first node to answer. One of another cluster, or of none, will do only if no other answers.
+    /// Returns the first node to respond. A node that belongs to another cluster or to no cluster
+    /// is used only if no other node responds.
     async fn find(&self, lost: Option<&str>) -> Option<Found> {
         let endpoints = self.endpoints(lost);
         let total = endpoints.len();
@@ -184,10 +187,11 @@ impl Follower {
         }
     }
 
-    /// Passes on what the node says until it stops; the number of samples, and why it stopped.
+    /// Forwards the node's samples until the stream ends. Returns the number of samples and the
+    /// reason why the stream ended.
     async fn follow(&mut self, found: Found) -> (usize, String) {
         let mut admin = found.client.admin();
-        // Ends with this node: when the set is dropped.
+        // Dropping the set aborts the polling task when this connection ends.
         let mut asking = JoinSet::new();
         let (client, wanted) = (found.client.clone(), self.wanted.clone());
         asking.spawn(details::run(client, wanted, since(&found.view), self.events.clone()));
@@ -200,7 +204,7 @@ impl Follower {
             let mut stream = match timeout(ANSWER_MAX, admin.watch_cluster(request)).await {
                 Ok(Ok(reply)) => reply.into_inner(),
                 Ok(Err(status)) => return (samples, status.message().to_owned()),
-                Err(_) => return (samples, "did not answer".into()),
+                Err(_) => return (samples, "did not respond".into()),
             };
             let silence = SILENCE_MIN.max(Duration::from_millis(3 * interval));
             loop {
@@ -214,15 +218,15 @@ impl Follower {
                         last_event = last_event.max(self.take(view).await);
                         samples += 1;
                     }
-                    Ok(Ok(None)) => return (samples, "it ended the stream".into()),
+                    Ok(Ok(None)) => return (samples, "closed the stream".into()),
                     Ok(Err(status)) => return (samples, proto::client::root_cause(&status)),
-                    Err(_) => return (samples, format!("silent for {} s", silence.as_secs())),
+                    Err(_) => return (samples, format!("no data for {} s", silence.as_secs())),
                 }
             }
         }
     }
 
-    /// Passes a sample on; the number of its last event.
+    /// Forwards a sample and returns the sequence number of its last event.
     async fn take(&mut self, view: ClusterView) -> u64 {
         self.learn(&view);
         let last_event = view.events.iter().map(|event| event.seq).max().unwrap_or(0);
@@ -247,8 +251,8 @@ impl Follower {
         !view.id.is_empty() && self.cluster.as_ref().is_none_or(|id| *id == view.id)
     }
 
-    /// Every endpoint once: members that are up, members that are not, those given at the start;
-    /// the one that was just lost comes last.
+    /// Returns the distinct endpoints in the order to try them: members that are up, other members,
+    /// then the configured endpoints. The endpoint that was just lost comes last.
     fn endpoints(&self, lost: Option<&str>) -> Vec<String> {
         let mut endpoints: Vec<String> = Vec::new();
         for endpoint in self.learned.iter().chain(&self.given) {
@@ -261,23 +265,24 @@ impl Follower {
     }
 
     async fn tell(&self, feed: Feed) {
-        // An error means that the input loop is gone; `run` notices.
+        // Sending fails only if the input loop has exited, which `run` detects.
         let _ = self.events.send(Event::Feed(feed)).await;
     }
 }
 
-/// How far back everybody is asked for events. Many nodes remember more than anybody reads.
+/// Returns the start time for event requests. It is limited in large clusters, whose nodes together
+/// retain more events than a user could read.
 fn since(view: &ClusterView) -> events::Since {
     let all = view.nodes.len() <= ALL_EVENTS_NODES_MAX;
     events::Since(if all { 0 } else { view.observed_at_ms.saturating_sub(HISTORY_SPAN) })
 }
 
-/// Connects and asks for the cluster. A frozen process still takes connections, so only an answer
-/// counts.
+/// Connects to a node and fetches its cluster view. A frozen process still accepts connections, so
+/// only a response counts as success.
 async fn ask(endpoint: String, tls: &ClientFiles) -> Result<Found, (String, String)> {
     let dial = match ClientTls::load(tls) {
         Ok(tls) => Dial { tls, from: None },
-        Err(error) => return Err((endpoint, format!("is not connected to: {error}"))),
+        Err(error) => return Err((endpoint, format!("was skipped because the TLS files failed to load: {error}"))),
     };
     let at = std::slice::from_ref(&endpoint);
     let client = match Client::connect_by(&dial, at, ANSWER_MAX).await {
@@ -291,11 +296,12 @@ async fn ask(endpoint: String, tls: &ClientFiles) -> Result<Found, (String, Stri
     match asked {
         Ok(Ok(view)) => Ok(Found { endpoint, client, view }),
         Ok(Err(status)) => Err((endpoint, status.message().to_owned())),
-        Err(_) => Err((endpoint, format!("did not answer within {} s", ANSWER_MAX.as_secs()))),
+        Err(_) => Err((endpoint, format!("did not respond within {} s", ANSWER_MAX.as_secs()))),
     }
 }
 
-/// Between half of `pause` and all of it: many dashboards must not knock in step.
+/// Returns a random duration between 50% and 100% of `pause`, so that many dashboards do not
+/// reconnect in lockstep.
 fn jittered(pause: Duration) -> Duration {
     let random = getrandom::u64().unwrap_or(0) as f64 / u64::MAX as f64;
     pause.mul_f64(0.5 + random / 2.0)

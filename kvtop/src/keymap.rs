@@ -1,8 +1,8 @@
-//! Which key does what. The help is made from this table, so it cannot differ.
+//! Key bindings. The help screen is generated from the same table, so the two always agree.
 
 use crossterm::event::{KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
 
-/// What a key asks for.
+/// An action that can be bound to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
     Down,
@@ -41,29 +41,29 @@ pub enum Action {
     Quit,
 }
 
-/// What a key does to text that is typed.
+/// An editing operation on a text input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Edit {
     Insert(char),
-    /// The last character goes.
+    /// Deletes the last character.
     Erase,
-    /// The last word goes.
+    /// Deletes the last word.
     EraseWord,
-    /// All of it goes.
+    /// Deletes all text.
     Clear,
-    /// Done, and it stays.
+    /// Ends editing and keeps the text.
     Keep,
-    /// Done, and it goes.
+    /// Ends editing and discards the text.
     Drop,
-    /// What was typed before this.
+    /// Moves to the previous history entry or row.
     Previous,
     Next,
-    /// As much of the last word as is certain.
+    /// Completes the last word as far as it is unambiguous.
     Complete,
 }
 
 impl Edit {
-    /// Does it to `text`, if it is about letters.
+    /// Applies the edit to `text`. Edits that only navigate or submit leave it unchanged.
     pub fn apply(self, text: &mut String) {
         match self {
             Self::Insert(c) => text.push(c),
@@ -80,31 +80,31 @@ impl Edit {
     }
 }
 
-/// One line of the help.
+/// A key binding and its line in the help screen.
 #[derive(Debug)]
 pub struct Binding {
     pub action: Action,
-    /// The keys as people call them.
+    /// The key names as displayed.
     pub keys: &'static str,
     pub does: &'static str,
-    /// The short form in the last line of the screen; empty when it is not there.
+    /// The short hint for the footer, or an empty string if the binding has none.
     pub hint: &'static str,
     codes: &'static [KeyCode],
 }
 
-/// Every key there is, except Ctrl-C, which is [`Action::Quit`] too.
+/// All key bindings except Ctrl-C, which also maps to [`Action::Quit`].
 pub const BINDINGS: [Binding; 34] = [
     Binding {
         action: Action::Down,
         keys: "↓ j",
-        does: "select the next node; in moves: scroll",
+        does: "select the next node, or scroll down",
         hint: "↑↓ node",
         codes: &[KeyCode::Char('j'), KeyCode::Down],
     },
     Binding {
         action: Action::Up,
         keys: "↑ k",
-        does: "select the previous node",
+        does: "select the previous node, or scroll up",
         hint: "",
         codes: &[KeyCode::Char('k'), KeyCode::Up],
     },
@@ -125,203 +125,203 @@ pub const BINDINGS: [Binding; 34] = [
     Binding {
         action: Action::PageDown,
         keys: "PgDn",
-        does: "ten further",
+        does: "move down ten rows",
         hint: "",
         codes: &[KeyCode::PageDown],
     },
     Binding {
         action: Action::PageUp,
         keys: "PgUp",
-        does: "ten back",
+        does: "move up ten rows",
         hint: "",
         codes: &[KeyCode::PageUp],
     },
     Binding {
         action: Action::NextProblem,
         keys: "n",
-        does: "select the next node that is marked",
+        does: "select the next node that has a problem",
         hint: "",
         codes: &[KeyCode::Char('n')],
     },
     Binding {
         action: Action::Enter,
         keys: "Enter",
-        does: "open the node, with all that is known of it",
+        does: "open the details of the selected node",
         hint: "Enter open",
         codes: &[KeyCode::Enter],
     },
     Binding {
         action: Action::Release,
         keys: "Esc",
-        does: "out of help or node; else let go of the node, and sort again",
+        does: "close help or details; otherwise clear the selection and re-sort",
         hint: "",
         codes: &[KeyCode::Esc],
     },
     Binding {
         action: Action::Filter,
         keys: "/",
-        does: "show only some: n7  zone:a  state!=up  lag>10s  disk>70",
+        does: "filter, e.g. n7  zone:a  state!=up  lag>10s  disk>70",
         hint: "/ filter",
         codes: &[KeyCode::Char('/')],
     },
     Binding {
         action: Action::Sort,
         keys: "s",
-        does: "sort by the next column; or click its head",
+        does: "sort by the next column (or click a column header)",
         hint: "s sort",
         codes: &[KeyCode::Char('s')],
     },
     Binding {
         action: Action::Reverse,
         keys: "S",
-        does: "sort the other way round",
+        does: "reverse the sort order",
         hint: "",
         codes: &[KeyCode::Char('S')],
     },
     Binding {
         action: Action::Overview,
         keys: "1",
-        does: "overview: can I read and write, what is at risk",
+        does: "overview: read and write availability, current risks",
         hint: "1 overview",
         codes: &[KeyCode::Char('1')],
     },
     Binding {
         action: Action::Ring,
         keys: "2",
-        does: "ring: who holds what, is it fair",
+        does: "ring: replica placement and balance",
         hint: "2 ring",
         codes: &[KeyCode::Char('2')],
     },
     Binding {
         action: Action::Lag,
         keys: "3",
-        does: "lag: what each replica lacks, since when, is it draining",
+        does: "lag: missing writes per replica and catch-up progress",
         hint: "3 lag",
         codes: &[KeyCode::Char('3')],
     },
     Binding {
         action: Action::Nodes,
         keys: "4",
-        does: "nodes, and from there one node",
+        does: "nodes: node list and node details",
         hint: "4 nodes",
         codes: &[KeyCode::Char('4')],
     },
     Binding {
         action: Action::Keyspaces,
         keys: "5",
-        does: "keyspaces: what N, R and W mean now, and what others would",
+        does: "keyspaces: availability with current and alternative quorums",
         hint: "5 keyspaces",
         codes: &[KeyCode::Char('5')],
     },
     Binding {
         action: Action::Requests,
         keys: "6",
-        does: "requests: how many, how slow, how many fail, on which nodes",
+        does: "requests: rates, latencies and failures by node",
         hint: "6 requests",
         codes: &[KeyCode::Char('6')],
     },
     Binding {
         action: Action::Moves,
         keys: "7",
-        does: "moves: what is under way, how far, what is stuck and why",
+        does: "moves: progress of operations and stuck transfers",
         hint: "7 moves",
         codes: &[KeyCode::Char('7')],
     },
     Binding {
         action: Action::Log,
         keys: "8",
-        does: "log: what happened",
+        does: "log: cluster events",
         hint: "8 log",
         codes: &[KeyCode::Char('8')],
     },
     Binding {
         action: Action::Pause,
         keys: "Space",
-        does: "hold the picture, or go on",
+        does: "pause or resume updates",
         hint: "Space pause",
         codes: &[KeyCode::Char(' ')],
     },
     Binding {
         action: Action::Back,
         keys: "[",
-        does: "back in time, ten seconds a step; or click or drag in a chart",
+        does: "go back 10 seconds (or click or drag in a chart)",
         hint: "[ ] time",
         codes: &[KeyCode::Char('[')],
     },
     Binding {
         action: Action::Forward,
         keys: "]",
-        does: "forward again, until now",
+        does: "go forward 10 seconds, up to the present",
         hint: "",
         codes: &[KeyCode::Char(']')],
     },
     Binding {
         action: Action::Span,
         keys: "z",
-        does: "charts of 2, 10 or 30 minutes; out of a range",
+        does: "set the chart span to 2, 10 or 30 minutes, or reset the zoom",
         hint: "",
         codes: &[KeyCode::Char('z')],
     },
     Binding {
         action: Action::Slower,
         keys: "+",
-        does: "longer interval, up to 60 s",
+        does: "increase the sampling interval, up to 60 s",
         hint: "+/- interval",
         codes: &[KeyCode::Char('+'), KeyCode::Char('=')],
     },
     Binding {
         action: Action::Faster,
         keys: "-",
-        does: "shorter interval, down to 0.25 s",
+        does: "decrease the sampling interval, down to 0.25 s",
         hint: "",
         codes: &[KeyCode::Char('-')],
     },
     Binding {
         action: Action::Copy,
         keys: "y",
-        does: "copy the command that tells what is on screen",
+        does: "copy a kvctl command that prints the same information",
         hint: "y copy",
         codes: &[KeyCode::Char('y')],
     },
     Binding {
         action: Action::Admin,
         keys: "a",
-        does: "with --admin: change what is selected; shows the plan and asks",
-        hint: "a change",
+        does: "open the admin menu for the selection (requires --admin)",
+        hint: "a admin",
         codes: &[KeyCode::Char('a')],
     },
     Binding {
         action: Action::Command,
         keys: ":",
-        does: "run a command of kvctl; Tab completes, ↑ is the one before",
+        does: "run a kvctl command; Tab completes, ↑ recalls history",
         hint: ": command",
         codes: &[KeyCode::Char(':')],
     },
     Binding {
         action: Action::Left,
         keys: "←",
-        does: "another answer; to the side in what a command printed",
+        does: "switch dialog buttons, or scroll command output left",
         hint: "",
         codes: &[KeyCode::Left, KeyCode::BackTab],
     },
     Binding {
         action: Action::Right,
         keys: "→ Tab",
-        does: "the same the other way",
+        does: "switch dialog buttons, or scroll command output right",
         hint: "",
         codes: &[KeyCode::Right, KeyCode::Tab],
     },
     Binding {
         action: Action::Mouse,
         keys: "m",
-        does: "leave the mouse to the terminal, to select text; or take it",
+        does: "toggle mouse capture; turn it off to select text",
         hint: "",
         codes: &[KeyCode::Char('m')],
     },
     Binding {
         action: Action::Help,
         keys: "?",
-        does: "this help",
+        does: "show or close this help",
         hint: "? help",
         codes: &[KeyCode::Char('?'), KeyCode::F(1)],
     },
@@ -334,7 +334,7 @@ pub const BINDINGS: [Binding; 34] = [
     },
 ];
 
-/// What `key` asks for, if anything.
+/// Returns the action bound to `key`, if any.
 pub fn action(key: KeyEvent) -> Option<Action> {
     if key.kind == KeyEventKind::Release {
         return None;
@@ -345,7 +345,7 @@ pub fn action(key: KeyEvent) -> Option<Action> {
     BINDINGS.iter().find(|binding| binding.codes.contains(&key.code)).map(|binding| binding.action)
 }
 
-/// What `key` does to text that is typed, if anything.
+/// Returns the editing operation that `key` performs during text input, if any.
 pub fn edit(key: KeyEvent) -> Option<Edit> {
     if key.kind == KeyEventKind::Release {
         return None;

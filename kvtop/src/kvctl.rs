@@ -1,9 +1,9 @@
-//! Commands of kvctl as somebody types them: their words, and whether they only read.
+//! Splits kvctl command lines into words and classifies commands as read-only or not.
 
 pub use proto::shell::split as words;
 
-/// Every command that changes neither the cluster nor what it stores. Whatever is not here is taken to
-/// do so: what a later kvctl has besides is not known.
+/// Commands that change neither the cluster nor its data. Any unlisted command is assumed to make
+/// changes, because a newer kvctl may have commands that kvtop does not know.
 pub const READING: [&str; 30] = [
     "certs list",
     "check",
@@ -37,11 +37,11 @@ pub const READING: [&str; 30] = [
     "siblings list",
 ];
 
-/// The same of those that have no other command beside them and take no words.
+/// Read-only commands that have no subcommands and take no positional arguments.
 const REPORTS: [&str; 2] = ["status", "version"];
 
-/// Whether a command only reads. Its name has to come first: what a flag before it takes is known to
-/// kvctl alone.
+/// Returns whether a command is read-only. The command name must come first, because only kvctl
+/// knows whether a preceding flag takes a value.
 pub fn only_reads(words: &[String]) -> bool {
     let name = |count: usize| words.get(..count).map(|words| words.join(" "));
     let known = |name: String| READING.iter().chain(&REPORTS).any(|it| **it == name);

@@ -1,9 +1,9 @@
-//! The live terminal dashboard of kvd.
+//! The live terminal dashboard for kvd.
 //!
-//! [`feed`] brings [`event`]s from the network, or from a [`record`]ing, [`keymap`] makes them of keys;
-//! [`app`] takes them in and keeps the [`state`]; [`view`] draws it; [`terminal`] is the screen and
-//! [`once`] a single frame for scripts. A [`change`] of the cluster is asked for through the feed;
-//! [`run`] runs commands of [`kvctl`].
+//! [`feed`] produces [`event`]s from the network or from a [`record`]ing, and [`keymap`] translates
+//! key presses into events. [`app`] handles the events and maintains the [`state`], which [`view`]
+//! renders. [`terminal`] manages the terminal, and [`once`] prints a single frame for scripts.
+//! Cluster [`change`]s are submitted through the feed, and [`run`] executes [`kvctl`] commands.
 
 pub mod app;
 pub mod args;

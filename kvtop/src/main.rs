@@ -1,4 +1,4 @@
-//! kvtop: arguments, then the terminal, then one loop over keys, network and time.
+//! The kvtop entry point: parses arguments, sets up the terminal and runs the event loop.
 
 use anyhow::{Context, Result};
 use crossterm::event::{Event as TerminalEvent, EventStream, MouseButton, MouseEventKind};
@@ -20,10 +20,10 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::MissedTickBehavior;
 
-/// Ages on screen are at most this far behind.
+/// Maximum interval between redraws, which keeps the displayed ages current.
 const TICK: Duration = Duration::from_secs(1);
 
-/// What comes together is drawn together, but so long nothing waits for more.
+/// Maximum time that a redraw is deferred in order to batch queued events.
 const GATHER_MAX: Duration = Duration::from_millis(50);
 
 const EXIT_USAGE: u8 = 2;
@@ -41,7 +41,8 @@ fn main() -> ExitCode {
     }
 }
 
-/// The exit code says it too, to whoever does not hear this.
+/// Prints an error to stderr. Write errors are ignored, because the exit code also reports the
+/// failure.
 fn say(what: &str) {
     let _ = writeln!(stderr(), "kvtop: {what}");
 }
@@ -62,7 +63,7 @@ fn run(args: Args) -> Result<u8> {
     } else {
         runtime.block_on(dashboard(args, options, theme))
     };
-    // A name that takes long to resolve must not delay the end.
+    // A slow DNS lookup must not delay the exit.
     runtime.shutdown_background();
     code
 }
@@ -87,11 +88,11 @@ async fn print(args: Args, options: ConnectOptions, theme: Theme) -> Result<u8> 
         Output::Json => format!("{:#}\n", once::json(&app)),
     };
     match stdout().write_all(printed.as_bytes()) {
-        Err(error) if error.kind() != ErrorKind::BrokenPipe => return Err(error).context("write"),
+        Err(error) if error.kind() != ErrorKind::BrokenPipe => return Err(error).context("failed to write to stdout"),
         _ => {}
     }
     if !args.once {
-        say("not a terminal, so this was one frame; see --once");
+        say("stdout is not a terminal, so only one frame was printed; see --once");
     }
     let well = app.cluster().is_some_and(|cluster| cluster.level() == kvtop::state::Level::Ok);
     Ok(if well && !app.stale() { 0 } else { EXIT_NOT_OK })
@@ -113,7 +114,7 @@ async fn show(
     let mut signals = Signals::new()?;
     let rights = args.rights(&options);
     let (endpoints, mut source) = (options.endpoints.clone(), Source::open(&args, options)?);
-    let mut screen = Screen::take().context("take over the terminal")?;
+    let mut screen = Screen::take().context("failed to initialize the terminal")?;
     let mut app = App::new(&endpoints, args.interval, source.now());
     app.rights = rights;
     app.show(args.view.screen());
@@ -121,17 +122,17 @@ async fn show(
     let mut keys = EventStream::new();
     let mut tick = tokio::time::interval(TICK);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    // Since when something is not drawn yet.
+    // The time of the oldest event that has not been drawn yet.
     let mut waiting = None;
     loop {
         let event = tokio::select! {
             biased;
             code = signals.next() => return Ok(code),
             key = keys.next() => match key {
-                Some(key) => pressed(&key.context("read keys")?, app.typing(), &spots),
+                Some(key) => pressed(&key.context("failed to read terminal input")?, app.typing(), &spots),
                 None => return Ok(0),
             },
-            event = source.feed.events.recv() => Some(event.context("the network part ended")?),
+            event = source.feed.events.recv() => Some(event.context("the network task ended unexpectedly")?),
             event = runner.events.recv() => event,
             _ = tick.tick() => Some(Event::Tick),
         };
@@ -155,16 +156,16 @@ async fn show(
         }
         waiting = None;
         spots = screen.draw(|area, buf| view::render(&app, &theme, area, buf))?;
-        // Ages are as of now again.
+        // The displayed ages are current again, so restart the timer.
         tick.reset();
         panic_if_asked();
     }
 }
 
-/// Where events come from, and where they go besides.
+/// The event source, and the optional recorder that events are copied to.
 struct Source {
     feed: feed::Handle,
-    /// The time of a recording that is played.
+    /// The playback clock, when replaying a recording.
     clock: Option<feed::Clock>,
     recorder: Option<Recorder<File>>,
 }
@@ -175,14 +176,14 @@ impl Source {
             None => None,
             Some(path) => {
                 let file = File::create(path).and_then(Recorder::new);
-                Some(file.with_context(|| format!("record to {}", path.display()))?)
+                Some(file.with_context(|| format!("failed to create recording {}", path.display()))?)
             }
         };
         let (feed, clock) = match &args.replay {
             None => (feed::start(options, args.interval), None),
             Some(path) => {
                 let played = feed::replay(path, args.speed);
-                let (feed, clock) = played.with_context(|| format!("replay {}", path.display()))?;
+                let (feed, clock) = played.with_context(|| format!("failed to replay {}", path.display()))?;
                 (feed, Some(clock))
             }
         };
@@ -193,12 +194,14 @@ impl Source {
         time(self.clock)
     }
 
-    /// Asks for what is on screen; whoever records wants to look at all of it later.
+    /// Requests the details for the current view. While recording, requests the details for all
+    /// views so that the replay can show any of them.
     fn want(&self, app: &App) {
         self.feed.want(if self.recorder.is_some() { app.wants_all() } else { app.wants() });
     }
 
-    /// Records what was told. A disk that is full must not end the dashboard: the recording ends.
+    /// Records a feed event. A write error, such as a full disk, stops the recording but not the
+    /// dashboard.
     fn keep(&mut self, event: &Event) {
         if let (Event::Feed(feed), Some(recorder)) = (event, &mut self.recorder)
             && recorder.keep(feed, now()).is_err()
@@ -208,7 +211,7 @@ impl Source {
     }
 }
 
-/// What a key or the mouse asks for, if anything, with this on screen.
+/// Translates terminal input into an event, using the clickable regions of the last frame.
 fn pressed(event: &TerminalEvent, typing: bool, spots: &Spots) -> Option<Event> {
     match event {
         TerminalEvent::Key(key) => Event::of_key(*key, typing),
@@ -230,7 +233,7 @@ fn pressed(event: &TerminalEvent, typing: bool, spots: &Spots) -> Option<Event> 
     }
 }
 
-/// Signals that end the dashboard, with the exit codes they are known by.
+/// The signals that terminate the dashboard, each with its conventional exit code.
 struct Signals {
     interrupt: Signal,
     terminate: Signal,
@@ -268,9 +271,10 @@ fn terminal_size() -> Option<(u16, u16)> {
     stdout().is_terminal().then(terminal::size)
 }
 
-/// Lets a test see that a panic leaves the terminal as it was. Not in a release.
+/// Panics if `KVTOP_TEST_PANIC` is set, so that a test can check that the terminal is restored. Has
+/// no effect in release builds.
 fn panic_if_asked() {
     if cfg!(debug_assertions) && std::env::var_os("KVTOP_TEST_PANIC").is_some() {
-        panic!("asked for by KVTOP_TEST_PANIC");
+        panic!("panic requested by KVTOP_TEST_PANIC");
     }
 }

@@ -1,4 +1,4 @@
-//! One frame for scripts: collected, then printed as text, with colours, or as JSON.
+//! The `--once` mode: collects samples, then prints one frame as plain text, ANSI text or JSON.
 
 use crate::app::App;
 use crate::event::{Event, Feed};
@@ -16,14 +16,14 @@ use std::fmt::Write;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
-/// Wait this long for a first answer.
+/// Timeout for the first sample.
 const ANSWER_MAX: Duration = Duration::from_secs(5);
 
-/// Wait this much longer than asked for the second sample, without which there are no rates, and for
-/// what the view asks for besides.
+/// Extra time to wait, after the sampling period, for the view's details and for the second sample
+/// that rates require.
 const RATES_MAX: Duration = Duration::from_secs(3);
 
-/// Follows the cluster for `sampling`, or tells why that was not possible.
+/// Collects samples for the duration `sampling`. Returns an error message if no node is reachable.
 pub async fn collect(
     mut app: App,
     mut feed: feed::Handle,
@@ -58,7 +58,7 @@ pub async fn collect(
     }
 }
 
-/// The frame as text, without trailing spaces.
+/// Renders the frame as plain text without trailing spaces.
 pub fn text(app: &App, theme: &Theme, size: (u16, u16)) -> String {
     let buf = frame(app, theme, size);
     let mut text = String::new();
@@ -70,7 +70,7 @@ pub fn text(app: &App, theme: &Theme, size: (u16, u16)) -> String {
     text
 }
 
-/// The frame with its colours and modifiers.
+/// Renders the frame with ANSI colors and text attributes.
 pub fn ansi(app: &App, theme: &Theme, size: (u16, u16)) -> String {
     let buf = frame(app, theme, size);
     let mut text = String::new();
@@ -90,7 +90,8 @@ pub fn ansi(app: &App, theme: &Theme, size: (u16, u16)) -> String {
     text
 }
 
-/// What the frame is made of. What is not known is `null`; 64-bit ids are text.
+/// Returns the data behind the frame as JSON. Unknown values are `null`, and 64-bit IDs are
+/// strings.
 pub fn json(app: &App) -> Value {
     let Some(cluster) = app.cluster() else {
         return Value::Null;
@@ -152,7 +153,7 @@ pub fn json(app: &App) -> Value {
     })
 }
 
-/// Rates are known, and what the view asks for has come.
+/// Returns whether rates are available and all details that the view needs have arrived.
 fn is_complete(app: &App) -> bool {
     let wanted = app.wants();
     app.cluster().is_some_and(|cluster| {
@@ -185,7 +186,7 @@ fn rows(buf: &Buffer) -> impl Iterator<Item = &[ratatui_core::buffer::Cell]> {
     buf.content.chunks(usize::from(buf.area.width.max(1)))
 }
 
-/// Parameters of a select-graphic-rendition sequence, each with its `;` before it.
+/// Returns the parameters of an SGR escape sequence, each preceded by `;`.
 fn codes(fg: Color, bg: Color, modifier: Modifier) -> String {
     let modifiers = [(Modifier::BOLD, ";1"), (Modifier::DIM, ";2"), (Modifier::REVERSED, ";7")];
     let mut codes: String = modifiers
@@ -231,7 +232,7 @@ fn keyspace(view: &KeyspaceView) -> Value {
     })
 }
 
-/// What every view of the cluster tells of an operation under way.
+/// Returns the JSON summary of a running operation, as included in every cluster sample.
 fn summary(op: &OpSummary) -> Value {
     json!({
         "op": op.id,
@@ -244,7 +245,7 @@ fn summary(op: &OpSummary) -> Value {
     })
 }
 
-/// What is told besides. Totals of bytes, rate and time to go are `null` while they are not known.
+/// Returns the JSON details of an operation. Total bytes, rate and ETA are `null` while unknown.
 fn op(op: &Op) -> Value {
     let known = |value: u64| (value > 0).then_some(value);
     json!({

@@ -1,7 +1,9 @@
-//! A recording: all that the network told, and when. Played again it draws the same frames.
+//! The recording format: every feed event with its timestamp. Replaying a recording draws the same
+//! frames as the original session.
 //!
-//! A file begins with `HEAD`. Each record is the time (u64), a kind (u8), a length (u32), all in
-//! little endian, and so many bytes: a message of the contract, or JSON where there is none.
+//! A file starts with `MAGIC`. Each record consists of a timestamp (u64), a kind (u8) and a body
+//! length (u32), all little-endian, followed by the body. The body is a protobuf message, or JSON
+//! for events that have no protobuf type.
 
 use crate::event::Feed;
 use crate::state::{Meanings, Millis};
@@ -10,13 +12,14 @@ use proto::v1::{GetSafetyRequest, QuorumMeaning};
 use serde_json::json;
 use std::io::{self, ErrorKind, Read, Write};
 
-/// What it is, and the version of its form.
+/// The file signature, including the format version.
 const HEAD: &[u8; 8] = b"kvtop\0\0\x01";
 
-/// A longer record is damage: no message that kvtop reads is larger.
+/// Maximum length of a record body. No message that kvtop receives is larger, so a longer record
+/// indicates corruption.
 const BYTES_MAX: u32 = proto::MESSAGE_BYTES_MAX as u32;
 
-/// Writes one.
+/// Writes a recording.
 #[derive(Debug)]
 pub struct Recorder<W> {
     out: W,
@@ -28,8 +31,8 @@ impl<W: Write> Recorder<W> {
         Ok(Self { out })
     }
 
-    /// Adds what was told at `now`. It is in the file when this returns: whoever records wants the
-    /// last moments most.
+    /// Appends an event received at `now`. Flushes before returning, because the last events of a
+    /// session are often the most important.
     pub fn keep(&mut self, feed: &Feed, now: Millis) -> io::Result<()> {
         let (kind, body) = packed(feed);
         let length =
@@ -44,27 +47,31 @@ impl<W: Write> Recorder<W> {
     }
 }
 
-/// Reads one, record by record.
+/// Reads a recording one record at a time.
 #[derive(Debug)]
 pub struct Recording<R> {
     from: R,
 }
 
 impl<R: Read> Recording<R> {
+    /// Reads and validates the file header.
+    ///
     /// # Errors
-    /// If it is none, or of a kvtop that writes another form.
+    ///
+    /// Fails if the input is not a recording or uses a different format version.
     pub fn new(mut from: R) -> io::Result<Self> {
         let mut head = [0; HEAD.len()];
         let read = from.read_exact(&mut head);
         match read {
             Ok(()) if head == *HEAD => Ok(Self { from }),
-            Ok(()) if head[..5] == HEAD[..5] => Err(damage("it is of another version of kvtop")),
+            Ok(()) if head[..5] == HEAD[..5] => Err(damage("the recording was made by an incompatible version of kvtop")),
             Err(error) if error.kind() != ErrorKind::UnexpectedEof => Err(error),
-            _ => Err(damage("it is no recording of kvtop")),
+            _ => Err(damage("the file is not a kvtop recording")),
         }
     }
 
-    /// The next record; `None` at the end, also if the last was cut off while it was written.
+    /// Returns the next record, or `None` at the end of the file. A truncated final record counts
+    /// as the end.
     pub fn read(&mut self) -> io::Result<Option<(Millis, Feed)>> {
         let mut head = [0; 13];
         if !whole(self.from.read_exact(&mut head))? {
@@ -73,14 +80,14 @@ impl<R: Read> Recording<R> {
         let [time @ .., kind, a, b, c, d] = head;
         let length = u32::from_le_bytes([a, b, c, d]);
         if length > BYTES_MAX {
-            return Err(damage("a record is too long"));
+            return Err(damage("corrupt recording: a record exceeds the maximum message size"));
         }
         let mut body = Vec::new();
         let read = self.from.by_ref().take(length.into()).read_to_end(&mut body)?;
         if read < length as usize {
             return Ok(None);
         }
-        let feed = unpacked(kind, &body).ok_or_else(|| damage("a record cannot be read"))?;
+        let feed = unpacked(kind, &body).ok_or_else(|| damage("corrupt recording: failed to decode a record"))?;
         Ok(Some((Millis::from_le_bytes(time), feed)))
     }
 }
@@ -195,7 +202,7 @@ mod tests {
         let file = recorded();
         let mut recording = Recording::new(&file[..]).unwrap();
         for (at, feed) in (0..).zip(feeds()) {
-            let (then, again) = recording.read().unwrap().expect("another");
+            let (then, again) = recording.read().unwrap().expect("the recording has another record");
             assert_eq!((then, format!("{again:?}")), (at, format!("{feed:?}")));
         }
         assert!(recording.read().unwrap().is_none());
@@ -214,8 +221,8 @@ mod tests {
         );
         let mut wrong = file;
         wrong[HEAD.len() + 8] = 99;
-        assert!(Recording::new(&wrong[..]).unwrap().read().is_err(), "a kind that nobody knows");
+        assert!(Recording::new(&wrong[..]).unwrap().read().is_err(), "unknown record kind");
         wrong[HEAD.len() + 9..HEAD.len() + 13].fill(0xff);
-        assert!(Recording::new(&wrong[..]).unwrap().read().is_err(), "a length that cannot be");
+        assert!(Recording::new(&wrong[..]).unwrap().read().is_err(), "invalid record length");
     }
 }

@@ -1,5 +1,5 @@
-//! Runs kvctl beside the dashboard, one command at a time. It has no terminal: what it prints becomes
-//! events, and nobody is asked anything.
+//! Runs kvctl as a child process, one command at a time. The child has no terminal, so it never
+//! prompts, and its output is delivered as events.
 
 use crate::args::ConnectOptions;
 use crate::event::Event;
@@ -12,34 +12,34 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-/// Events under way to the input loop. When it is full the command waits.
+/// Capacity of the event channel to the input loop. The command blocks when it is full.
 const EVENTS_MAX: usize = 16;
 
-/// Read at once.
+/// Size of the buffer for reading the command's output.
 const PART_BYTES: usize = 64 * 1024;
 
-/// A longer line is cut: a value may be of megabytes.
+/// Longer output lines are truncated, because a value can be several megabytes.
 const LINE_BYTES_MAX: usize = 4 * 1024;
 
-/// Nodes a command is told of.
+/// Maximum number of endpoints passed to a command.
 const ENDPOINTS_MAX: usize = 8;
 
-/// Who types waits no longer for what a word may become.
+/// Timeout for tab completion.
 const COMPLETION_MAX: Duration = Duration::from_secs(1);
 
-/// Runs commands, and tells what they print.
+/// Runs kvctl commands and reports their output as events.
 #[derive(Debug)]
 pub struct Runner {
     pub events: mpsc::Receiver<Event>,
     sender: mpsc::Sender<Event>,
-    /// What leads a command to the cluster on screen.
+    /// Environment variables that point kvctl at the monitored cluster.
     variables: Vec<(&'static str, String)>,
     given: Vec<String>,
     running: Option<JoinHandle<()>>,
 }
 
 impl Runner {
-    /// Its commands go the way that the dashboard goes.
+    /// Creates a runner whose commands use the dashboard's connection options.
     pub fn new(options: &ConnectOptions) -> Self {
         let (sender, events) = mpsc::channel(EVENTS_MAX);
         let path = |path: &Option<PathBuf>| path.as_ref().map(|path| path.display().to_string());
@@ -55,25 +55,27 @@ impl Runner {
         Self { events, sender, variables, given, running: None }
     }
 
-    /// Runs kvctl with these words, as run `number`; `learned` are the nodes that are known.
+    /// Runs kvctl with the arguments `words` under the run ID `number`. `discovered` lists the
+    /// known node addresses.
     pub fn run(&mut self, number: u64, words: Vec<String>, learned: Vec<String>) {
         self.stop();
         let (command, sender) = (self.command(learned), self.sender.clone());
         self.running = Some(tokio::spawn(async move {
             let how = follow(command, &words, number, &sender).await;
-            // An error means that the input loop is gone.
+            // Sending fails only if the input loop has exited.
             let _ = sender.send(Event::Ended(number, how)).await;
         }));
     }
 
-    /// Ends what runs. The cluster goes on with what it was told.
+    /// Kills the running command. Operations that it has already submitted continue in the cluster.
     pub fn stop(&mut self) {
         if let Some(running) = self.running.take() {
             running.abort();
         }
     }
 
-    /// The same, and waits until it has ended: nothing goes on when the dashboard is closed.
+    /// Kills the running command and waits for its task to end, so that no command outlives the
+    /// dashboard.
     pub async fn end(mut self) {
         if let Some(running) = self.running.take() {
             running.abort();
@@ -81,7 +83,7 @@ impl Runner {
         }
     }
 
-    /// Finds out what the last of these words may become, as a shell does.
+    /// Requests completions for the last of `words` through kvctl's shell completion interface.
     pub fn complete(&self, words: Vec<String>, learned: Vec<String>) {
         let (mut command, sender) = (self.command(learned), self.sender.clone());
         command.env("KVCTL_COMPLETE", "bash").env("_CLAP_IFS", "\n");
@@ -103,22 +105,23 @@ impl Runner {
         endpoints.truncate(ENDPOINTS_MAX);
         command.env("KVCTL_ENDPOINTS", endpoints.join(","));
         command.env_remove("CLICOLOR_FORCE").envs(self.variables.iter().map(|(n, v)| (n, v)));
-        // In a group of its own it is in the background: whoever it starts cannot read keys from this
-        // terminal, nor change its settings.
+        // A separate process group puts the command in the background, so neither it nor its
+        // children can read from this terminal or change its settings.
         command.process_group(0).kill_on_drop(true);
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         command
     }
 }
 
-/// The kvctl that lies beside this program, as both are installed together; else that of the PATH.
+/// Returns the path of the kvctl in the same directory as kvtop, since the two are installed
+/// together. Falls back to searching `PATH`.
 fn program() -> PathBuf {
     let own = std::env::current_exe().ok();
     let beside = own.and_then(|own| Some(own.parent()?.join("kvctl")));
     beside.filter(|path| path.is_file()).unwrap_or_else(|| "kvctl".into())
 }
 
-/// Passes on what a command prints; how it ended.
+/// Runs a command, forwards its output and returns a description of its exit status.
 async fn follow(
     mut command: Command,
     words: &[String],
@@ -129,7 +132,7 @@ async fn follow(
         Ok(child) => child,
         Err(error) => {
             let program = command.as_std().get_program().display();
-            let why = format!("{program}: {error}; it belongs beside kvtop or in the PATH");
+            let why = format!("failed to run {program}: {error}; install it next to kvtop or in PATH");
             let _ = sender.send(Event::Printed(number, vec![why])).await;
             return "not run".into();
         }
@@ -143,7 +146,7 @@ async fn follow(
 }
 
 fn in_words(status: ExitStatus) -> String {
-    status.code().map_or_else(|| "ended by a signal".into(), |code| format!("exit {code}"))
+    status.code().map_or_else(|| "terminated by a signal".into(), |code| format!("exit {code}"))
 }
 
 async fn print(from: Option<impl AsyncRead + Unpin>, number: u64, sender: &mpsc::Sender<Event>) {
@@ -160,7 +163,7 @@ async fn print(from: Option<impl AsyncRead + Unpin>, number: u64, sender: &mpsc:
     }
 }
 
-/// Bytes that become lines, as they come.
+/// Splits a byte stream into lines incrementally.
 #[derive(Debug, Default)]
 struct Lines {
     begun: Vec<u8>,
@@ -188,7 +191,8 @@ impl Lines {
     }
 }
 
-/// What steers a terminal is shown, and does not.
+/// Converts output bytes to text, escaping control characters so that they cannot affect the
+/// terminal.
 fn text(bytes: &[u8]) -> String {
     let mut text = String::new();
     for c in String::from_utf8_lossy(bytes).chars() {

@@ -1,6 +1,7 @@
-//! The model: what is known of the cluster, what changed between two samples, what happened before.
+//! The data model: the current cluster state, the changes between samples, and history.
 //!
-//! It knows neither the screen nor the network, and time is an argument.
+//! This module does not depend on the terminal or the network, and takes the current time as an
+//! argument.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod details;
@@ -40,20 +41,21 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Unix milliseconds.
 pub type Millis = u64;
 
-/// Identity of a node: it stays when name or address change.
+/// A node's unique ID, which stays the same when its name or address changes.
 pub type Uid = Vec<u8>;
 
-/// A node's counters older than this say nothing about now.
+/// Node statistics older than this are considered stale.
 pub const STATS_AGE_MAX: Millis = 5_000;
 
-/// Percent of its disk in use from which a node is marked: where kvd itself says that the disk fills
-/// up, unless it is told otherwise. That it takes no more puts it says itself, and nobody else does.
+/// Disk usage, in percent, at which a node gets a warning. It matches kvd's default warning
+/// threshold. Whether a node rejects writes is reported by the node itself and never inferred from
+/// disk usage.
 pub const DISK_PERCENT: u64 = 85;
 
-/// Distance from the fair share from which a node is marked, and is critical.
+/// The warning and critical thresholds for a node's deviation from its fair share.
 pub const SHARE: (f64, f64) = (0.10, 0.25);
 
-/// How bad something is. Ordered: the worst is the greatest.
+/// The severity of a condition, ordered from least to most severe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
     Ok,
@@ -63,7 +65,7 @@ pub enum Level {
 }
 
 impl Level {
-    /// Of a level on the wire.
+    /// Converts from the protobuf enum.
     pub fn of(level: proto::v1::Level) -> Self {
         match level {
             proto::v1::Level::Unspecified => Self::Unknown,
@@ -84,15 +86,16 @@ impl Level {
     }
 }
 
-/// The cluster as one node sees it, with what was learned from earlier samples.
+/// The cluster as seen by the connected node, with data derived from earlier samples.
 #[derive(Clone, Debug)]
 pub struct Cluster {
-    /// The last sample, without its nodes: these are in [`Self::nodes`]. In a large cluster each has
-    /// an opinion of every other, and a copy of them all takes longer than to draw a frame.
+    /// The latest sample, with its nodes moved to [`Self::nodes`]. Each node carries a liveness
+    /// state for every peer, so in a large cluster copying them would take longer than drawing a
+    /// frame.
     pub view: ClusterView,
-    /// When it came, by this machine's clock.
+    /// The time at which the sample was received, by the local clock.
     pub received_at: Millis,
-    /// In order of name, n2 before n10.
+    /// The nodes in natural name order (n2 before n10).
     pub nodes: Vec<Node>,
     pub history: History,
     pub log: Log,
@@ -102,21 +105,21 @@ pub struct Cluster {
     details: Details,
 }
 
-/// One node, with its rates.
+/// A cluster member and its request rates.
 #[derive(Clone, Debug)]
 pub struct Node {
     pub uid: Uid,
     pub seen: NodeView,
-    /// Its rates; `None` when it gave no two fresh reports in a row.
+    /// The node's request rates and latencies. `None` until two consecutive fresh reports arrive.
     pub load: Option<Load>,
-    /// Its ring is not the viewpoint's.
+    /// Whether the node's layout differs from that of the connected node.
     pub ring_differs: bool,
-    /// It is the node whose view this is.
+    /// Whether this is the connected node.
     pub viewpoint: bool,
 }
 
 impl Cluster {
-    /// Begins with a first sample.
+    /// Creates the cluster state from its first sample.
     pub fn new(view: ClusterView, now: Millis) -> Self {
         let mut cluster = Self {
             view: ClusterView::default(),
@@ -134,7 +137,7 @@ impl Cluster {
         cluster
     }
 
-    /// Takes in the next sample.
+    /// Updates the state with the next sample.
     pub fn sample(&mut self, mut view: ClusterView, now: Millis, interval: Millis) {
         if view.id != self.view.id {
             *self = Self::new(view, now);
@@ -173,32 +176,32 @@ impl Cluster {
         self.received_at = now;
     }
 
-    /// Unix milliseconds on the viewpoint's clock, as far as can be told.
+    /// Estimates the current time on the connected node's clock, in Unix milliseconds.
     pub fn viewpoint_now(&self, now: Millis) -> Millis {
         self.view.observed_at_ms.saturating_add(now.saturating_sub(self.received_at))
     }
 
-    /// How a node's lag went lately.
+    /// Returns the recent lag history of a node.
     pub fn lag_track(&self, node: &Node) -> Option<&LagTrack> {
         self.lags.get(&node.uid)
     }
 
-    /// How a node did lately.
+    /// Returns the recent metrics of a node.
     pub fn series(&self, node: &Node) -> Option<&NodeSeries> {
         self.courses.get(&node.uid)
     }
 
-    /// Level of the verdict.
+    /// Returns the severity of the cluster's health summary.
     pub fn level(&self) -> Level {
         self.view.verdict.as_ref().map_or(Level::Unknown, |verdict| Level::of(verdict.level()))
     }
 
-    /// Nodes that are up.
+    /// Returns the number of nodes that are up.
     pub fn up(&self) -> usize {
         self.nodes.iter().filter(|node| node.state() == NodeState::Up).count()
     }
 
-    /// Rates of all nodes that report together, and how many those are.
+    /// Returns the sum of the request rates of all reporting nodes, and the number of those nodes.
     pub fn totals(&self) -> (Option<Rates>, usize) {
         let known: Vec<Rates> =
             self.nodes.iter().filter_map(|n| n.load.as_ref()).map(|l| l.rates).collect();
@@ -206,18 +209,19 @@ impl Cluster {
         (sum, known.len())
     }
 
-    /// Replicas that a request of keyspace "default" needs at most.
+    /// Returns the larger of R and W for the keyspace "default".
     pub fn quorum(&self) -> Option<usize> {
         let keyspace = default_keyspace(&self.view)?.keyspace.as_ref()?;
         Some(keyspace.r.max(keyspace.w) as usize)
     }
 
-    /// What is measured now of all nodes together.
+    /// Returns the current cluster-wide gauges.
     pub fn measured(&self) -> Gauges {
         gauges(&self.nodes, &self.view)
     }
 
-    /// Partitions of keyspace "default" by number of live copies; `None` while there is none.
+    /// Returns the partitions of the keyspace "default" counted by number of live replicas, or
+    /// `None` if there are none yet.
     pub fn copies(&self) -> Option<Copies> {
         Copies::of(&self.view)
     }
@@ -268,12 +272,12 @@ impl Node {
         self.seen.membership()
     }
 
-    /// Comes or goes.
+    /// Returns whether the node is joining or leaving.
     pub fn is_passing(&self) -> bool {
         matches!(self.membership(), Membership::Joining | Membership::Leaving)
     }
 
-    /// The worst of what is known about it.
+    /// Returns the severity of the node's worst known condition.
     pub fn level(&self) -> Level {
         let state = match self.state() {
             NodeState::Up if self.lost_data() || self.is_full() => Level::Warn,
@@ -290,14 +294,15 @@ impl Node {
         state.max(ring).max(records).max(self.share_level()).max(self.disk_level())
     }
 
-    /// Its share relative to the fair one: -0.12 is 12% too little. `None` without a fair share.
+    /// Returns the relative deviation from the node's fair share, where -0.12 means 12% below it.
+    /// Returns `None` if the node has no fair share.
     pub fn deviation(&self) -> Option<f64> {
         let fair = self.seen.fair_ratio;
         (fair > 0.0 && fair.is_finite()).then(|| self.seen.share_ratio / fair - 1.0)
     }
 
-    /// Order by how far it is from its fair share; those that are not up come first of all, then
-    /// those that come or go.
+    /// Returns the sort key for the ring view. Nodes that are not up rank highest, then joining or
+    /// leaving nodes, then nodes by deviation from their fair share.
     pub fn unfairness(&self) -> (u8, Millis) {
         let rank = match self.state() {
             NodeState::Up => u8::from(self.is_passing()),
@@ -308,19 +313,19 @@ impl Node {
     }
 
     pub fn share_level(&self) -> Level {
-        // Rounded as it is shown: a node that reads 10% is marked, one that reads 9% is not.
+        // Round as the display does, so that a node shown at 10% is flagged and one at 9% is not.
         let shown = |deviation: f64| (deviation.abs() * 100.0).round() / 100.0;
         self.deviation().map_or(Level::Ok, |deviation| Level::above(shown(deviation), SHARE))
     }
 
-    /// Part of its disk in use, as last reported.
+    /// Returns the fraction of the disk in use, as last reported.
     pub fn disk_used(&self) -> Option<f64> {
         let stats = self.seen.stats.as_ref()?;
         let total = stats.disk_total_bytes;
         (total > 0).then(|| total.saturating_sub(stats.disk_free_bytes) as f64 / total as f64)
     }
 
-    /// The same in percent, as `df` has it.
+    /// Returns the disk usage in percent, computed as `df` does.
     pub fn disk_percent(&self) -> Option<u64> {
         let stats = self.seen.stats.as_ref()?;
         proto::disk_used_percent(stats.disk_total_bytes, stats.disk_free_bytes)
@@ -331,20 +336,20 @@ impl Node {
         if fills_up || self.is_full() { Level::Warn } else { Level::Ok }
     }
 
-    /// It takes no puts, as last reported.
+    /// Returns whether the node last reported that its disk is full and it rejects writes.
     pub fn is_full(&self) -> bool {
         self.seen.stats.as_ref().is_some_and(|stats| stats.disk_full)
     }
 }
 
-/// Live copies of the partitions of keyspace "default".
+/// The partitions of the keyspace "default", counted by number of live replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Copies {
-    /// Copies each partition should have.
+    /// The replication factor.
     pub n: usize,
-    /// With fewer live copies some requests fail.
+    /// The minimum number of live replicas at which no requests fail.
     pub quorum: usize,
-    /// Number of partitions with 0, 1 .. n live copies.
+    /// Number of partitions with 0, 1, ..., `n` live replicas.
     pub count: Vec<usize>,
 }
 
@@ -353,7 +358,7 @@ impl Copies {
         let most = view.live_copies.iter().copied().max()?;
         let settings = default_keyspace(view).and_then(|view| view.keyspace.as_ref());
         let n = settings.map_or(usize::from(most), |keyspace| keyspace.n as usize).clamp(1, 255);
-        // Where fallbacks serve, one live copy is enough.
+        // If fallbacks serve requests, one live replica is enough.
         let served = default_keyspace(view).is_some_and(|view| view.by_fallbacks > 0);
         let quorum = settings.filter(|_| !served);
         let quorum = quorum.map_or(1, |keyspace| keyspace.r.max(keyspace.w) as usize);
@@ -368,7 +373,7 @@ impl Copies {
         self.count.iter().sum()
     }
 
-    /// What `live` copies of a partition mean.
+    /// Returns the severity of a partition that has `live` live replicas.
     pub fn level(&self, live: usize) -> Level {
         if live >= self.n {
             Level::Ok
@@ -380,7 +385,7 @@ impl Copies {
     }
 }
 
-/// What is measured of all nodes together.
+/// Computes the cluster-wide gauges.
 fn gauges(nodes: &[Node], view: &ClusterView) -> Gauges {
     let lags = nodes.iter().filter_map(|node| node.lag().age(view.observed_at_ms));
     let kept = nodes.iter().filter(|node| node.state() == NodeState::Up);
@@ -443,7 +448,7 @@ mod tests {
         };
         assert_eq!(of(160, false), (Some(84), Level::Ok, Level::Ok));
         assert_eq!(of(159, false), (Some(85), Level::Warn, Level::Warn));
-        assert_eq!(of(500, true), (Some(50), Level::Warn, Level::Warn), "it takes no puts");
-        assert_eq!(of(10, false), (Some(99), Level::Warn, Level::Warn), "it was told to take them");
+        assert_eq!(of(500, true), (Some(50), Level::Warn, Level::Warn), "the node rejects writes");
+        assert_eq!(of(10, false), (Some(99), Level::Warn, Level::Warn), "the node is configured to keep accepting writes");
     }
 }

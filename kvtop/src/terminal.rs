@@ -1,4 +1,4 @@
-//! The terminal: taken over while the dashboard runs, given back however it ends.
+//! Terminal setup and teardown. The terminal is restored however the dashboard exits.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use crossterm::cursor::{Hide, Show};
@@ -15,26 +15,26 @@ use ratatui_crossterm::CrosstermBackend;
 use std::io::{self, Stdout, Write, stdout};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Has the terminal tell of buttons, the wheel, and where the mouse goes while it is pressed, but not of
-/// every move as crossterm would.
+/// Enables reporting of mouse buttons, the wheel and drags. Unlike crossterm's mouse capture, it
+/// does not report every pointer movement.
 const MOUSE_ON: &str = "\x1b[?1002h\x1b[?1006h";
 const MOUSE_OFF: &str = "\x1b[?1006l\x1b[?1002l";
 
-/// True while the terminal is ours: it is given back once, whoever comes first of the panic hook
-/// and [`Screen`]'s drop.
+/// Whether kvtop currently controls the terminal. Ensures that the terminal is restored only once,
+/// by either the panic hook or dropping the [`TerminalSession`].
 static TAKEN: AtomicBool = AtomicBool::new(false);
 
-/// The terminal, in raw mode and on the alternate screen, until this is dropped.
+/// A guard that keeps the terminal in raw mode and on the alternate screen until it is dropped.
 pub struct Screen {
     terminal: Terminal<CrosstermBackend<Stdout>>,
     area: Rect,
 }
 
 impl Screen {
-    /// Takes the terminal over.
+    /// Switches the terminal to raw mode and the alternate screen.
     pub fn take() -> io::Result<Self> {
-        // With NO_COLOR crossterm writes a bare reset in place of every colour change, which would
-        // erase the selection. The theme already leaves colours out.
+        // With NO_COLOR, crossterm replaces every color change with a full reset, which would erase
+        // the selection highlight. The theme already omits colors.
         crossterm::style::force_color_output(true);
         let earlier = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
@@ -56,7 +56,7 @@ impl Screen {
         }
     }
 
-    /// Draws a frame, as one update.
+    /// Draws a frame as one synchronized update.
     pub fn draw<T>(&mut self, paint: impl FnOnce(Rect, &mut Buffer) -> T) -> io::Result<T> {
         queue!(stdout(), BeginSynchronizedUpdate)?;
         let area = room();
@@ -67,29 +67,29 @@ impl Screen {
         let mut painted = None;
         self.terminal.draw(|frame| painted = Some(paint(frame.area(), frame.buffer_mut())))?;
         execute!(stdout(), EndSynchronizedUpdate)?;
-        painted.ok_or_else(|| io::Error::other("nothing was drawn"))
+        painted.ok_or_else(|| io::Error::other("the terminal did not draw the frame"))
     }
 
-    /// Gives text to the terminal to be pasted elsewhere.
+    /// Copies text to the clipboard through the terminal.
     pub fn copy(&mut self, text: &str) -> io::Result<()> {
         stdout().write_all(clipboard(text).as_bytes())?;
         stdout().flush()
     }
 
-    /// Has the terminal tell of the mouse, or leave it to whoever selects text.
+    /// Enables or disables mouse reporting. While it is disabled, the user can select text.
     pub fn mouse(&mut self, on: bool) -> io::Result<()> {
         execute!(stdout(), Print(if on { MOUSE_ON } else { MOUSE_OFF }))
     }
 }
 
-/// Operating system command 52: the terminal, also at the other end of a connection, keeps the text
-/// to be pasted.
+/// Returns the OSC 52 escape sequence that copies `text` to the clipboard. It also works over
+/// remote connections.
 fn clipboard(text: &str) -> String {
     format!("\x1b]52;c;{}\x07", BASE64_STANDARD.encode(text))
 }
 
-/// Columns and rows of the terminal. Serial consoles do not know theirs: then what COLUMNS and LINES
-/// say, else what the first terminals had.
+/// Returns the terminal size in columns and rows. If the terminal reports no size, as serial
+/// consoles do, falls back to `COLUMNS` and `LINES` and then to 80x24.
 pub fn size() -> (u16, u16) {
     let told = crossterm::terminal::size().unwrap_or((0, 0));
     let variable = |name: &str| std::env::var(name).ok();
@@ -118,10 +118,10 @@ impl Drop for Screen {
     }
 }
 
-/// Gives the terminal back as it was. Does nothing the second time.
+/// Restores the terminal to its original state. Repeated calls have no effect.
 fn give_back() {
     if TAKEN.swap(false, Ordering::SeqCst) {
-        // There is nobody left to tell if it fails.
+        // Errors are ignored because there is nowhere left to report them.
         let _ = leave(&mut stdout());
         let _ = disable_raw_mode();
     }
@@ -141,7 +141,7 @@ mod tests {
         leave(&mut out).unwrap();
         let out = String::from_utf8(out).unwrap();
         assert!(out.contains("\x1b[?1049l") && out.contains("\x1b[?25h"), "{out:?}");
-        assert!(out.contains("\x1b[?1002l"), "clicks are the shell's again: {out:?}");
+        assert!(out.contains("\x1b[?1002l"), "mouse reporting must be disabled: {out:?}");
     }
 
     #[test]

@@ -1,23 +1,22 @@
-//! What can be done about whatever is selected.
+//! The admin actions available for the current selection.
 
 use super::{App, Screen};
 use crate::change::{AdminAction, Form};
 use crate::state::{Cluster, Node, alternatives, mode_word};
-use proto::v1::change::Change as Wanted;
+use proto::v1::change::Change as ChangeKind;
 use proto::v1::{
     KeyspaceView, NodeState, OpState, QuorumMeaning, Rebalance, RemoveNode, SetKeyspace,
 };
 use std::collections::BTreeSet;
 
-/// One thing that can be done.
+/// An entry in the admin menu.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Choice {
-    /// What, in words.
     pub words: String,
     pub then: Then,
 }
 
-/// What is next when it is chosen.
+/// The step that follows when a menu entry is chosen.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Then {
     Do(AdminAction),
@@ -25,7 +24,8 @@ pub enum Then {
 }
 
 impl App {
-    /// What is selected, and what can be done about it now, whatever moment is on screen.
+    /// Returns a title for the selection and the actions available for it. Always uses the live
+    /// cluster state, even while an earlier time is displayed.
     pub(super) fn choices(&self) -> Option<(String, Vec<Choice>)> {
         let cluster = self.live.as_ref()?;
         let selected = cluster.nodes.iter().find(|node| Some(&node.uid) == self.selected.as_ref());
@@ -34,7 +34,7 @@ impl App {
                 let view = cluster.view.keyspaces.get(self.keyspace_row())?;
                 (format!("keyspace {}", name_of(view)), of_keyspace(view))
             }
-            (Screen::Moves, _) => ("what moves".into(), of_operations(self, cluster)),
+            (Screen::Moves, _) => ("operations".into(), of_operations(self, cluster)),
             (_, Some(node)) => (format!("node {}", node.seen.name), of_node(node)),
             (_, None) => (format!("cluster {}", cluster.view.name), of_cluster(cluster)),
         })
@@ -49,38 +49,39 @@ fn of_cluster(cluster: &Cluster) -> Vec<Choice> {
 
 fn of_node(node: &Node) -> Vec<Choice> {
     let name = || node.seen.name.clone();
-    let remove = |dead| AdminAction::Change(Wanted::Remove(RemoveNode { node: name(), dead }));
+    let remove = |dead| AdminAction::Change(ChangeKind::Remove(RemoveNode { node: name(), dead }));
     let mut choices = Vec::new();
     if node.state() == NodeState::Up {
         let draining = node.seen.draining;
         choices.push(match draining {
             true => {
-                done("take client requests again", AdminAction::Serving { node: name(), on: true })
+                done("undrain: accept client requests again", AdminAction::Serving { node: name(), on: true })
             }
             false => done(
-                "take no client requests, before it is stopped",
+                "drain: stop accepting client requests before shutdown",
                 AdminAction::Serving { node: name(), on: false },
             ),
         });
         choices.push(done(
-            "compare its copies with the others' now",
+            "repair: run anti-entropy now",
             AdminAction::Repair { node: name() },
         ));
-        choices.push(asked("change its weight", Form::Weight { node: name() }));
+        choices.push(asked("change weight", Form::Weight { node: name() }));
         choices
-            .push(asked("replace it by a new node", Form::Replace { node: name(), dead: false }));
-        choices.push(done("remove it, once it has handed on what it holds", remove(false)));
+            .push(asked("replace with a new node", Form::Replace { node: name(), dead: false }));
+        choices.push(done("remove after transferring its data", remove(false)));
     } else {
         choices.push(asked(
-            "replace it by a new node: it does not come back",
+            "replace with a new node (permanently dead)",
             Form::Replace { node: name(), dead: true },
         ));
-        choices.push(done("remove it: it does not come back", remove(true)));
+        choices.push(done("remove (permanently dead)", remove(true)));
     }
     choices
 }
 
-/// Other values of R, W and the mode, those that the view compares; and the end of it.
+/// Returns the alternative R, W and mode settings that the keyspaces view compares, followed by
+/// deletion of the keyspace.
 fn of_keyspace(view: &KeyspaceView) -> Vec<Choice> {
     let settings = view.keyspace.clone().unwrap_or_default();
     let now = QuorumMeaning {
@@ -99,11 +100,11 @@ fn of_keyspace(view: &KeyspaceView) -> Vec<Choice> {
             mode: Some(mode.into()),
             ..Default::default()
         };
-        done(&words, AdminAction::Change(Wanted::SetKeyspace(set)))
+        done(&words, AdminAction::Change(ChangeKind::SetKeyspace(set)))
     };
     let mut choices: Vec<Choice> = alternatives(&now).into_iter().map(change).collect();
-    let delete = AdminAction::Change(Wanted::DropKeyspace(settings.name.clone()));
-    choices.push(done("delete it, and all it holds", delete));
+    let delete = AdminAction::Change(ChangeKind::DropKeyspace(settings.name.clone()));
+    choices.push(done("delete the keyspace and all its data", delete));
     choices
 }
 
@@ -113,18 +114,18 @@ fn of_operations(app: &App, cluster: &Cluster) -> Vec<Choice> {
         let id = || op.id.clone();
         choices.push(match op.paused {
             true => {
-                done(&format!("go on with {}", op.id), AdminAction::Moving { op: id(), on: true })
+                done(&format!("resume {}", op.id), AdminAction::Moving { op: id(), on: true })
             }
             false => done(&format!("pause {}", op.id), AdminAction::Moving { op: id(), on: false }),
         });
-        let cancel = AdminAction::Change(Wanted::Cancel(id()));
-        choices.push(done(&format!("cancel {}, and change it back", op.id), cancel));
+        let cancel = AdminAction::Change(ChangeKind::Cancel(id()));
+        choices.push(done(&format!("cancel {} and roll it back", op.id), cancel));
     }
     if choices.is_empty() {
         let ended = cluster.moves(app.now).into_iter().flat_map(|moves| &moves.reply.ops);
         if let Some(op) = ended.into_iter().find(|op| op.state() == OpState::Done) {
-            let words = format!("change back {}: {}", op.id, op.lines.join(", "));
-            choices.push(done(&words, AdminAction::Change(Wanted::Undo(op.id.clone()))));
+            let words = format!("undo {}: {}", op.id, op.lines.join(", "));
+            choices.push(done(&words, AdminAction::Change(ChangeKind::Undo(op.id.clone()))));
         }
         choices.push(rebalance());
     }
@@ -133,8 +134,8 @@ fn of_operations(app: &App, cluster: &Cluster) -> Vec<Choice> {
 
 fn rebalance() -> Choice {
     done(
-        "move copies until all have their fair share",
-        AdminAction::Change(Wanted::Rebalance(Rebalance {})),
+        "rebalance so that every node has its fair share",
+        AdminAction::Change(ChangeKind::Rebalance(Rebalance {})),
     )
 }
 

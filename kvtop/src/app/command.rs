@@ -1,31 +1,32 @@
-//! The same as a command: what is on screen, for a terminal, a script or a message.
+//! The kvctl command equivalent to the current view, and footer notices.
 
 use super::{App, Effect, Screen};
 use crate::state::Millis;
 use proto::shell::quoted;
 
-/// So long it is shown.
+/// How long a notice stays on screen.
 const TOLD_FOR: Millis = 8_000;
 
 impl App {
-    /// Copies a command, and shows it: not every terminal lets a program copy.
+    /// Copies a command to the clipboard. Also displays it, because not every terminal allows
+    /// programs to set the clipboard.
     pub(super) fn copy(&mut self, command: String) -> Effect {
         self.tell(format!("copied: {command}"));
         Effect::Copy(command)
     }
 
-    /// Says something for a while, below whatever is on screen.
+    /// Shows a temporary notice in the footer.
     pub(super) fn tell(&mut self, what: String) {
         self.told = Some((what, self.now));
     }
 
-    /// What was said a moment ago.
+    /// Returns the current notice, unless it has expired.
     pub fn told(&self) -> Option<&str> {
         let (what, at) = self.told.as_ref()?;
         (self.now.saturating_sub(*at) < TOLD_FOR).then_some(what)
     }
 
-    /// The command of kvctl that tells what is on screen.
+    /// Returns the kvctl command that prints the information on screen.
     pub fn command(&self) -> String {
         let node = self.node().map(|node| quoted(&node.seen.name));
         let op = self.cluster().and_then(|cluster| cluster.view.ops.first());

@@ -1,5 +1,5 @@
-//! From what is selected to a change of the cluster: choose, see what it does, confirm. No single key
-//! changes anything.
+//! The admin dialog: choose an action, review its effects, and confirm. No single key press changes
+//! the cluster.
 
 use super::choices::{Choice, Then};
 use super::{App, Effect, Rights};
@@ -8,38 +8,38 @@ use crate::keymap::{Action, Edit};
 use proto::format::hex;
 use proto::v1::Plan;
 
-/// A change on its way.
+/// The state of an open admin dialog.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Dialog {
-    /// What was selected.
+    /// A description of the selected item, used as the title.
     pub about: String,
     pub step: Step,
-    /// Lines that were scrolled past.
+    /// Scroll offset, in lines.
     pub from: usize,
-    /// Of the last request: an answer to another one is late.
+    /// ID of the latest request. Responses to any other request are outdated.
     asked: u64,
 }
 
-/// Where it is.
+/// The current step of the admin dialog.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Step {
     Choose {
         choices: Vec<Choice>,
         row: usize,
     },
-    /// Words are missing.
+    /// The user is entering the action's arguments.
     Fill {
         form: Form,
         typed: String,
         wrong: String,
     },
-    /// The cluster was asked: to make the plan, or to do it.
+    /// A request to plan or to apply the action is in flight.
     Wait {
         action: AdminAction,
         doing: bool,
     },
     Confirm(Question),
-    /// How it ended.
+    /// The action has succeeded or failed, and the result is displayed.
     Told {
         action: AdminAction,
         said: Vec<String>,
@@ -47,23 +47,23 @@ pub enum Step {
     },
 }
 
-/// The last question.
+/// The final confirmation prompt for an action.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Question {
     pub action: AdminAction,
-    /// What the cluster says that it does; `None`: it needs no plan.
+    /// The plan computed by the cluster, or `None` if the action needs no plan.
     pub plan: Option<Box<Plan>>,
-    /// The cluster has changed since the plan that was confirmed before.
+    /// Whether the plan was recomputed because the cluster changed after an earlier confirmation.
     pub anew: bool,
-    /// What has to be typed to go on; empty: nothing.
+    /// The text that the user must type to confirm. Empty if no typing is required.
     pub name: String,
     pub typed: String,
-    /// The answer that has the focus.
+    /// Whether Apply has the focus rather than Cancel.
     pub yes: bool,
 }
 
 impl Dialog {
-    /// Whether keys are letters.
+    /// Returns whether the current step takes text input.
     pub(super) fn is_typed(&self) -> bool {
         match &self.step {
             Step::Fill { .. } => true,
@@ -72,7 +72,7 @@ impl Dialog {
         }
     }
 
-    /// The command of kvctl that does the same, once it is known which.
+    /// Returns the equivalent kvctl command, once the action is fully specified.
     pub fn command(&self) -> Option<String> {
         match &self.step {
             Step::Choose { choices, row } => match &choices.get(*row)?.then {
@@ -90,22 +90,22 @@ impl Dialog {
             Step::Choose { choices, row } => {
                 *row = row.saturating_add_signed(by).min(choices.len().saturating_sub(1));
             }
-            // The view knows how many lines there are, and stops at the last.
+            // The view knows the number of lines and clamps the offset to it.
             _ => self.from = self.from.saturating_add_signed(by).min(1_000),
         }
     }
 }
 
 impl App {
-    /// Lists what can be done about what is selected.
+    /// Opens the menu of actions for the current selection.
     pub(super) fn open_dialog(&mut self) {
         let Rights::Admin { cluster_id, .. } = &self.rights else {
-            self.tell("this kvtop only reads; to change the cluster: kvtop --admin".into());
+            self.tell("kvtop is read-only; restart it with --admin to change the cluster".into());
             return;
         };
         let id = self.live.as_ref().map(|cluster| hex(&cluster.view.id));
         if id.is_some_and(|id| !id.starts_with(&cluster_id.to_lowercase())) {
-            self.tell("this is not the cluster that the profile is for: nothing is changed".into());
+            self.tell("changes are disabled: the cluster ID does not match the profile".into());
             return;
         }
         if let Some((about, choices)) = self.choices() {
@@ -115,7 +115,7 @@ impl App {
         }
     }
 
-    /// A key while the dialog is open; the dialog itself goes when it is done with.
+    /// Handles a key press in the dialog. Drops `dialog` if the key closes it.
     pub(super) fn in_dialog(&mut self, mut dialog: Dialog, action: Action) -> Effect {
         let page = super::PAGE;
         match action {
@@ -141,7 +141,7 @@ impl App {
         Effect::None
     }
 
-    /// A letter while the dialog wants some.
+    /// Handles text input in the dialog.
     pub(super) fn type_in_dialog(&mut self, mut dialog: Dialog, edit: Edit) -> Effect {
         match edit {
             Edit::Drop => return Effect::None,
@@ -164,7 +164,8 @@ impl App {
         Effect::None
     }
 
-    /// A click on row or answer number `place`: goes there, and on if it was there.
+    /// Handles a click on the menu row or button at index `place`. The first click focuses it, and
+    /// a click on the focused item activates it.
     pub(super) fn click_in_dialog(&mut self, place: usize) -> Effect {
         let Some(mut dialog) = self.dialog.take() else { return Effect::None };
         let here = match &mut dialog.step {
@@ -224,7 +225,7 @@ impl App {
         effect
     }
 
-    /// Has a plan made, or asks at once where none is needed.
+    /// Requests a plan, or goes straight to confirmation if the action needs none.
     fn prepare(&self, dialog: &mut Dialog, action: AdminAction) -> Option<Request> {
         if let AdminAction::Change(wanted) = &action {
             let request = Request::Plan(wanted.clone());
@@ -235,8 +236,9 @@ impl App {
         None
     }
 
-    /// Cancel has the focus. Who changes a protected profile types its name; who loses data, the name
-    /// of what it is lost with.
+    /// Builds the confirmation step, with the focus on Cancel. For a protected profile, the user
+    /// must type the profile name. If the plan loses data, the user must type the name of the
+    /// affected node or keyspace.
     fn question(&self, action: AdminAction, plan: Option<Box<Plan>>, anew: bool) -> Step {
         let protected = match &self.rights {
             Rights::Admin { protected, .. } => protected.clone(),
@@ -252,13 +254,13 @@ impl App {
         Step::Confirm(Question { action, plan, anew, name, typed, yes: false })
     }
 
-    /// Takes in what came of request `number`.
+    /// Handles the response to the request with ID `number`.
     pub(super) fn answered(&mut self, number: u64, answer: Answer) {
         let waiting = self
             .dialog
             .take_if(|dialog| dialog.asked == number && matches!(dialog.step, Step::Wait { .. }));
         let Some(mut dialog) = waiting else {
-            // Whoever closed the dialog still wants to know what was done.
+            // Report the outcome even if the user has closed the dialog.
             match answer {
                 Answer::Done(what) => self.tell(what),
                 Answer::Failed(said) => self.tell(said.join("; ")),
@@ -269,7 +271,7 @@ impl App {
         let Step::Wait { action, .. } = dialog.step else { return };
         dialog.step = match answer {
             Answer::Planned(plan) | Answer::Stale(plan) if plan.lines.is_empty() => {
-                let said = vec!["nothing to change: the cluster is already as wanted".into()];
+                let said = vec!["nothing to change: the cluster is already in the requested state".into()];
                 Step::Told { action, said, well: true }
             }
             Answer::Planned(plan) => self.question(action, Some(plan), false),

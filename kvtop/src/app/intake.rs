@@ -1,4 +1,4 @@
-//! What the network tells, taken in.
+//! Applies feed events to the dashboard state.
 
 use super::{App, Attempt, Link};
 use crate::event::Feed;
@@ -52,7 +52,7 @@ impl App {
                 self.link = Link::Live;
                 self.samples += 1;
                 if self.live.as_ref().is_some_and(|live| live.view.id != view.id) {
-                    self.past = Past::default(); // of another cluster
+                    self.past = Past::default(); // The history belongs to another cluster.
                 }
                 self.past.take(&mut view, self.now);
                 match &mut self.live {

@@ -1,4 +1,4 @@
-//! Which nodes are on screen, and in what order.
+//! Filtering and ordering of the displayed nodes.
 
 use super::{App, Screen};
 use crate::state::{Cluster, Filter, Level, Node, Sort, Uid};
@@ -7,10 +7,10 @@ use std::cmp::{Ordering, Reverse};
 use std::collections::BTreeSet;
 
 impl App {
-    /// Shows only nodes for which `text` holds.
+    /// Shows only the nodes that match the filter expression `text`.
     pub(super) fn set_filter(&mut self, text: &str) {
         self.filter = Filter::of(text);
-        // Who asks for others lets go of this one.
+        // Clear the selection if the new filter hides the selected node.
         let hidden = self.node().is_some_and(|node| !self.passes(node));
         if hidden && self.screen != Screen::Node {
             self.selected = None;
@@ -18,7 +18,7 @@ impl App {
         self.sort_anew();
     }
 
-    /// Whether the filter holds for a node.
+    /// Returns whether a node matches the filter.
     pub fn passes(&self, node: &Node) -> bool {
         let now = self.cluster().map_or(0, |cluster| cluster.view.observed_at_ms);
         self.filter.is_empty() || self.filter.holds(&node.haystack(), |name| node.number(name, now))
@@ -29,7 +29,7 @@ impl App {
         self.sort_anew();
     }
 
-    /// Through all columns, and then as the view does by itself.
+    /// Cycles to the next sort column, and after the last one to the view's default order.
     pub(super) fn sort_by_next(&mut self) {
         let next = match self.sort {
             None => Some(Sort::ALL[0]),
@@ -41,7 +41,7 @@ impl App {
         self.sort_by(next, false);
     }
 
-    /// Selects the next node below that is not well, and from the last the first.
+    /// Selects the next unhealthy node, wrapping around at the end of the list.
     pub(super) fn next_problem(&mut self) {
         let nodes = self.nodes();
         let here = self.selected_row().map_or(0, |row| row + 1);
@@ -52,20 +52,20 @@ impl App {
         }
     }
 
-    /// Sorts as this screen does, though a node is selected.
+    /// Re-sorts the nodes for the current screen, even if a node is selected.
     pub(super) fn sort_anew(&mut self) {
         self.order.clear();
         self.arrange();
     }
 
-    /// Sorts, and leaves out what the filter does. While a node is selected no row may jump under the
-    /// operator's eyes: new nodes are added at the end.
+    /// Sorts and filters the nodes. While a node is selected, rows keep their positions and new
+    /// nodes are appended.
     pub(super) fn arrange(&mut self) {
         let Some(cluster) = self.cluster() else { return };
         let known: BTreeSet<&Uid> = cluster.nodes.iter().map(|node| &node.uid).collect();
         let gone = self.selected.as_ref().is_some_and(|uid| !known.contains(uid));
         let selected = self.selected.as_ref().filter(|_| !gone);
-        // The selected one stays, whatever becomes of it.
+        // The selected node stays visible even if it no longer matches the filter.
         let shown = |node: &&Node| selected == Some(&node.uid) || self.passes(node);
         let sorted = self.sorted(cluster).into_iter().filter(shown);
         let sorted: Vec<Uid> = sorted.map(|node| node.uid.clone()).collect();
@@ -88,15 +88,15 @@ impl App {
         }
     }
 
-    /// By the column that was asked for; else problems, the worst lag or the furthest from fair
-    /// first. Equals by name.
+    /// Returns the nodes sorted by the chosen column. By default, the view determines whether
+    /// unhealthy, lagging or unbalanced nodes come first. Ties are broken by name.
     fn sorted<'a>(&self, cluster: &'a Cluster) -> Vec<&'a Node> {
         let now = cluster.view.observed_at_ms;
         let order_of = if self.screen == Screen::Node { self.behind } else { self.screen };
         let badness = |node: &Node| match order_of {
             Screen::Lag => node.lag().badness(now),
             Screen::Ring => node.unfairness(),
-            // Latencies change all the time, and rows should not.
+            // Do not sort by latency: it changes constantly, and the rows would keep moving.
             Screen::Requests => (u8::from(node.is_failing()), 0),
             _ => (node.level() as u8, 0),
         };

@@ -1,4 +1,4 @@
-//! What is selected, and how keys go from one thing to the next.
+//! Selection and keyboard navigation.
 
 use super::{App, HELP_SCROLL_MAX, Screen};
 use crate::state::Uid;
@@ -39,31 +39,31 @@ impl App {
         self.select(Some(uid));
     }
 
-    /// Lines there are to scroll through in the view of moves.
+    /// Returns the number of scrollable rows in the moves view.
     fn moving_pairs(&self) -> usize {
         let moves = self.cluster().and_then(|cluster| cluster.moves(self.shown_now()));
         moves.and_then(|moves| moves.under_way().next()).map_or(0, |op| op.pairs.len())
     }
 
-    /// Keyspaces by name.
+    /// Returns the keyspace names.
     fn keyspaces(&self) -> Vec<&str> {
         let views = self.cluster().into_iter().flat_map(|cluster| &cluster.view.keyspaces);
         views.map(|view| view.keyspace.as_ref().map_or("", |it| it.name.as_str())).collect()
     }
 
-    /// Place of the chosen keyspace.
+    /// Returns the row index of the selected keyspace.
     pub fn keyspace_row(&self) -> usize {
         let chosen = self.keyspace.as_deref();
         let place = self.keyspaces().into_iter().position(|name| Some(name) == chosen);
         place.unwrap_or(0)
     }
 
-    /// The keyspace that is chosen, if there is any.
+    /// Returns the name of the selected keyspace, or `None` if there are no keyspaces.
     pub fn keyspace(&self) -> Option<&str> {
         self.keyspaces().get(self.keyspace_row()).copied()
     }
 
-    /// One node, and back from there to where it was opened.
+    /// Opens the node detail view and remembers the screen to return to.
     pub(super) fn open(&mut self) {
         let elsewhere = [Screen::Node, Screen::Moves, Screen::Keyspaces, Screen::Log];
         if self.help.is_some() || elsewhere.contains(&self.screen) {

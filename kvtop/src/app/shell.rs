@@ -1,4 +1,4 @@
-//! The command line: a command of kvctl, typed over the view, and what it printed.
+//! The `:` prompt for running kvctl commands, and the pane that shows their output.
 
 use super::{App, Effect, Rights};
 use crate::keymap::{Action, Edit};
@@ -6,51 +6,52 @@ use crate::kvctl;
 use proto::shell::quoted;
 use std::collections::VecDeque;
 
-/// Commands remembered.
+/// Maximum number of commands in the history.
 const HISTORY_MAX: usize = 100;
 
-/// Lines kept of what a command prints, the last ones: some follow the cluster for as long as they may.
+/// Maximum number of output lines kept. Older lines are dropped, because some commands stream
+/// output indefinitely.
 const LINES_MAX: usize = 5_000;
 
-/// Columns that a step to the side goes.
+/// Number of columns per horizontal scroll step.
 const SIDESTEP: usize = 16;
 
-/// Commands and their output.
+/// The state of the command prompt and its output pane.
 #[derive(Clone, Debug, Default)]
 pub struct Shell {
-    /// What is being typed; `None`: nothing is.
+    /// The command being typed, or `None` if the prompt is closed.
     pub line: Option<String>,
-    /// What its last word may become, as kvctl says.
+    /// The completions that kvctl offers for the last word.
     pub candidates: Vec<String>,
-    /// What was run, the oldest first.
+    /// Previously run commands, oldest first.
     history: Vec<String>,
-    /// The one that is looked at; past the last: none.
+    /// Index of the recalled history entry. Equal to the history length if none is recalled.
     looked_at: usize,
-    /// The pane, if it is open.
+    /// The output pane, if it is open.
     pub output: Option<Output>,
     runs: u64,
 }
 
-/// What a command printed.
+/// The output of a kvctl command.
 #[derive(Clone, Debug, Default)]
 pub struct Output {
-    /// As it was typed, with `kvctl`.
+    /// The command line as typed, prefixed with `kvctl`.
     pub command: String,
     pub lines: VecDeque<String>,
     pub place: Place,
-    /// First column on screen.
+    /// Horizontal scroll offset, in columns.
     pub column: usize,
-    /// How it ended; `None`: it runs.
+    /// A description of the exit status, or `None` while the command is running.
     pub end: Option<String>,
     run: u64,
 }
 
-/// Which lines are on screen: counted from where somebody went last.
+/// The vertical scroll position, anchored to the end of the output that the user last jumped to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {
-    /// So many are above.
+    /// The number of lines above the visible area.
     Top(usize),
-    /// So many are below, also when more come.
+    /// The number of lines below the visible area. It stays constant as new lines arrive.
     End(usize),
 }
 
@@ -69,7 +70,7 @@ impl Place {
         }
     }
 
-    /// Number of the first line, where `room` of them fit.
+    /// Returns the index of the first visible line, given that `room` lines fit on screen.
     pub fn first(self, lines: usize, room: usize) -> usize {
         match self {
             Self::Top(above) => above.min(lines.saturating_sub(1)),
@@ -79,7 +80,7 @@ impl Place {
 }
 
 impl App {
-    /// Begins to type a command.
+    /// Opens the command prompt.
     pub(super) fn open_shell(&mut self) {
         self.help = None;
         self.shell.line = Some(String::new());
@@ -87,7 +88,7 @@ impl App {
         self.shell.looked_at = self.shell.history.len();
     }
 
-    /// A key while a command is typed.
+    /// Handles a key press at the command prompt.
     pub(super) fn type_command(&mut self, edit: Edit) -> Effect {
         let shell = &mut self.shell;
         let Some(line) = &mut shell.line else { return Effect::None };
@@ -114,12 +115,12 @@ impl App {
         Effect::None
     }
 
-    /// Takes in what the last of these words may become.
+    /// Applies the completion candidates for the last of `words`.
     pub(super) fn completed(&mut self, words: &[String], candidates: Vec<String>) {
         let shell = &mut self.shell;
         let Some(line) = shell.line.as_mut() else { return };
         if unfinished(line).as_deref() != Some(words) {
-            return; // typed on meanwhile
+            return; // The user has edited the line in the meantime.
         }
         let typed = words.last().map_or("", String::as_str);
         let common = candidates.iter().skip(1).fold(candidates.first().cloned(), |common, next| {
@@ -156,7 +157,7 @@ impl App {
         let mut output = Output { command: ["kvctl", line].join(" "), run, ..Output::default() };
         let words = match kvctl::words(line) {
             Ok(words) => refusal(&self.rights, &words).map_or(Ok(words), Err),
-            Err(why) => Err(vec![format!("this cannot be run: {why}")]),
+            Err(why) => Err(vec![format!("invalid command line: {why}")]),
         };
         let effect = match words {
             Ok(words) => {
@@ -176,7 +177,7 @@ impl App {
         effect
     }
 
-    /// A key while the pane is open; the pane itself goes when it is closed.
+    /// Handles a key press in the output pane. Drops `output` if the key closes the pane.
     pub(super) fn in_output(&mut self, mut output: Output, action: Action) -> Effect {
         let lines = output.lines.len();
         let scrolled = |by| output.place.moved(by, lines);
@@ -210,7 +211,7 @@ impl App {
         Effect::None
     }
 
-    /// Takes in what run number `run` printed.
+    /// Appends output lines from the command with ID `run`.
     pub(super) fn printed(&mut self, run: u64, lines: Vec<String>) {
         if let Some(output) = self.shell.output.as_mut().filter(|output| output.run == run) {
             output.lines.extend(lines);
@@ -222,14 +223,14 @@ impl App {
         }
     }
 
-    /// It has ended, and how.
+    /// Records the exit status of the command with ID `run`.
     pub(super) fn ended(&mut self, run: u64, how: String) {
         if let Some(output) = self.shell.output.as_mut().filter(|output| output.run == run) {
             output.end = Some(how);
         }
     }
 
-    /// Nodes to ask, those that are up first.
+    /// Returns the addresses that kvctl should try, with nodes that are up first.
     pub fn addresses(&self) -> Vec<String> {
         let nodes = self.live.iter().flat_map(|cluster| &cluster.nodes);
         let mut nodes: Vec<_> = nodes.filter(|node| !node.seen.address.is_empty()).collect();
@@ -240,31 +241,31 @@ impl App {
     }
 }
 
-/// Why a command is not run, if it is not.
+/// Returns the error message for a command that may not be run, or `None` if it is allowed.
 fn refusal(rights: &Rights, words: &[String]) -> Option<Vec<String>> {
     let lines = |lines: [&str; 3]| Some(lines.map(str::to_owned).to_vec());
     match rights {
         Rights::None => lines([
-            "no command is run beside a recording: it has no cluster to ask",
+            "cannot run commands while replaying a recording: there is no cluster",
             "state  nothing was run",
             "try    the same command in a shell",
         ]),
-        // It wants a terminal, and this one is taken.
+        // The editor needs the terminal, which kvtop is using.
         _ if words.first().is_some_and(|word| word == "edit") => lines([
-            "an editor needs a terminal of its own",
+            "cannot run an editor inside kvtop: it needs its own terminal",
             "state  nothing was run",
             "try    the same command in a shell",
         ]),
         Rights::Read if !kvctl::only_reads(words) => lines([
-            "this may change the cluster, and this kvtop only reads",
+            "this command may change the cluster, and kvtop is read-only",
             "state  nothing was run, nothing was changed",
-            "try    the same command in a shell, or here after kvtop --admin",
+            "try    the same command in a shell, or restart kvtop with --admin",
         ]),
         _ => None,
     }
 }
 
-/// The words of a line that is not finished: the last is empty behind a space.
+/// Splits a partially typed line into words. The last word is empty if the line ends in a space.
 fn unfinished(line: &str) -> Option<Vec<String>> {
     let mut words = kvctl::words(line).ok()?;
     if line.is_empty() || line.ends_with(' ') {

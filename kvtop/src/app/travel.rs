@@ -1,21 +1,21 @@
-//! Time on screen: held, or of a while ago.
+//! Pausing the display and navigating through history.
 
 use super::{App, SPANS, Screen};
 use crate::state::{Cluster, Millis, Window};
 
-/// So far a key goes.
+/// The time that one key press moves backward or forward.
 const STEP: Millis = 10_000;
 
-/// Whoever drags over less than this has clicked.
+/// A drag over a shorter time range than this counts as a click.
 const RANGE_MIN: Millis = 5_000;
 
 impl App {
-    /// How far charts reach back: longer when samples are far apart.
+    /// Returns the time span of charts, which covers at least 30 sampling intervals.
     pub fn span(&self) -> Millis {
         SPANS[self.span].max(self.interval * 30)
     }
 
-    /// The time that charts show: what was chosen, else the last while until `end`.
+    /// Returns the time window of charts: the zoomed range if set, otherwise the span up to `end`.
     pub fn window(&self, end: Millis) -> Window {
         match self.range {
             Some((from, to)) => Window { end: to, span: to - from },
@@ -23,38 +23,39 @@ impl App {
         }
     }
 
-    /// The time that was chosen for charts, if one was.
+    /// Returns the time range that charts are zoomed to, if any.
     pub fn range(&self) -> Option<(Millis, Millis)> {
         self.range
     }
 
-    /// What is marked in charts: the moment on screen, or what somebody drags over.
+    /// Returns the time range to highlight in charts: the range being dragged over, otherwise the
+    /// displayed time.
     pub fn marked(&self, cluster: &Cluster) -> (Millis, Millis) {
         let moment = cluster.received_at;
         self.dragged.map_or((moment, moment), |(a, b)| (a.min(b), a.max(b)))
     }
 
-    /// Other charts: of what was not chosen, else longer ones.
+    /// Leaves the zoomed range if there is one, otherwise cycles to the next chart span.
     pub(super) fn widen(&mut self) {
         if self.range.take().is_none() {
             self.span = (self.span + 1) % SPANS.len();
         }
     }
 
-    /// A click on a moment, with which a range may begin; events are no chart.
+    /// Jumps to a clicked time. Except in the log view, the click may also start a range selection.
     pub(super) fn point_at(&mut self, moment: Millis) {
         self.travel_to(moment);
         self.dragged = (self.screen != Screen::Log).then_some((moment, moment));
     }
 
-    /// The mouse went on to this moment.
+    /// Extends the range selection to `moment`.
     pub(super) fn drag_to(&mut self, moment: Millis) {
         if let Some((_, to)) = &mut self.dragged {
             *to = moment;
         }
     }
 
-    /// Charts show what was dragged over, and all else how it was at its end.
+    /// Ends a drag: zooms the charts to the selected range and shows the cluster as of its end.
     pub(super) fn drop_range(&mut self) {
         let Some((a, b)) = self.dragged.take().filter(|(a, b)| a.abs_diff(*b) >= RANGE_MIN) else {
             return;
@@ -63,7 +64,7 @@ impl App {
         self.range = self.held.is_some().then_some((a.min(b), a.max(b)));
     }
 
-    /// Holds the picture, or goes on with what is now.
+    /// Pauses the display, or resumes live updates if it is paused.
     pub(super) fn pause(&mut self) {
         self.range = None;
         self.held = match self.held.take() {
@@ -77,7 +78,7 @@ impl App {
         self.travel_to(self.moment_shown().saturating_sub(STEP));
     }
 
-    /// Goes on with what is now when it gets there.
+    /// Steps forward in time, and resumes live updates on reaching the present.
     pub(super) fn travel_forward(&mut self) {
         let then = self.moment_shown() + STEP;
         let last = self.live.as_ref().map_or(0, |cluster| cluster.received_at);
@@ -89,7 +90,7 @@ impl App {
         }
     }
 
-    /// Shows the cluster as it was then, or as near to it as is kept.
+    /// Shows the cluster as of `then`, using the closest retained sample.
     pub(super) fn travel_to(&mut self, then: Millis) {
         let Some(live) = &self.live else { return };
         let moment = self.past.moment(then);

@@ -1,11 +1,11 @@
-//! Has the cluster make plans and changes, by the same calls as kvctl.
+//! Plans and applies cluster changes, using the same RPCs as kvctl.
 
 use crate::change::{AdminAction, Answer, Request};
 use proto::client::{Client, root_cause};
 use proto::env::filled;
 use proto::error::detail;
 use proto::rpc::Rpc;
-use proto::v1::change::Change as Wanted;
+use proto::v1::change::Change as ChangeKind;
 use proto::v1::{
     ApplyPlanRequest, Change, DrainRequest, ErrorCode, MakePlanRequest, Op, OpsAction, OpsRequest,
     Plan, RepairRequest,
@@ -14,16 +14,18 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tonic::{Code, Status};
 
-/// A plan of a large cluster takes a while, and the nodes agree on a change before they answer.
+/// Timeout for admin requests. It is long because planning is slow in large clusters and the nodes
+/// must agree on a change before responding.
 const ANSWER_MAX: Duration = Duration::from_secs(20);
 
-/// Longest name of who asks that the cluster takes, bytes.
+/// Maximum length in bytes of the operator name that the cluster accepts.
 const BY_BYTES_MAX: usize = 64;
 
-/// What comes of a request to the node behind `client`; without one, nothing.
+/// Sends an admin request through `client` and returns the outcome. Fails without sending anything
+/// if no node is connected.
 pub(super) async fn ask(client: Option<Client>, request: Request) -> Answer {
     let Some(client) = client else {
-        let what = "no node is connected that could be asked";
+        let what = "cannot send the request: not connected to any node";
         return Answer::Failed(vec![what.into(), "state  nothing was changed".into()]);
     };
     match request {
@@ -39,7 +41,7 @@ pub(super) async fn ask(client: Option<Client>, request: Request) -> Answer {
     }
 }
 
-fn of(wanted: Wanted) -> Change {
+fn of(wanted: ChangeKind) -> Change {
     Change { change: Some(wanted) }
 }
 
@@ -47,12 +49,13 @@ async fn plan(client: &Client, changes: Vec<Change>) -> Result<Plan, Status> {
     answered(client, MakePlanRequest { changes }).await
 }
 
-/// Applies a plan. It has a name, so that it can be found though the answer is lost.
+/// Applies a plan. The operation is given a name so that it can be looked up if the response is
+/// lost.
 async fn apply(client: &Client, accepted: Plan) -> Answer {
     let Ok(random) = getrandom::u64() else {
-        return Answer::Failed(vec!["no random name for the operation could be made".into()]);
+        return Answer::Failed(vec!["failed to generate a random operation name".into()]);
     };
-    // As kvctl names those that it names itself, and leaves out of lists.
+    // Use the format of kvctl's generated names, which kvctl omits from listings.
     let name = format!("kvctl-{random:016x}");
     let changes = accepted.changes;
     let request = ApplyPlanRequest {
@@ -72,28 +75,28 @@ async fn apply(client: &Client, accepted: Plan) -> Answer {
             Err(status) => failed(&status, Some("nothing was changed")),
         },
         Some(_) => failed(&status, None),
-        // The node did not say no: it said nothing.
+        // The node did not reject the plan, so the outcome is unknown.
         None => Answer::Failed(vec![
-            format!("no answer: {}", root_cause(&status)),
-            "state  the cluster may have taken the plan all the same".into(),
+            format!("no response: {}", root_cause(&status)),
+            "state  the cluster may still have applied the plan".into(),
             format!("try    kvctl ops show {name}"),
         ]),
     }
 }
 
 fn begun(op: &Op) -> String {
-    format!("{} has begun: {}. View 7 shows how far it is", op.id, op.lines.join(", "))
+    format!("{} started: {}. Press 7 to see its progress", op.id, op.lines.join(", "))
 }
 
 async fn act(client: &Client, action: AdminAction) -> Result<String, Status> {
     match action {
-        AdminAction::Change(_) => Err(Status::internal("a change needs a plan")),
+        AdminAction::Change(_) => Err(Status::internal("this change requires a plan")),
         AdminAction::Serving { node, on } => {
             let request = DrainRequest { node: node.clone(), on: !on };
             let left = answered(client, request).await?.requests;
             Ok(match on {
-                true => format!("{node} takes requests again"),
-                false => format!("{node} takes no new requests; {left} are under way"),
+                true => format!("{node} accepts client requests again"),
+                false => format!("{node} rejects new client requests; {left} still in flight"),
             })
         }
         AdminAction::Moving { op, on } => {
@@ -101,14 +104,14 @@ async fn act(client: &Client, action: AdminAction) -> Result<String, Status> {
             let request =
                 OpsRequest { action: action.into(), op: op.clone(), ..Default::default() };
             answered(client, request).await?;
-            Ok(format!("{op} {}", if on { "moves copies again" } else { "is paused" }))
+            Ok(format!("{op} {}", if on { "has resumed" } else { "is paused" }))
         }
         AdminAction::Repair { node } => {
             let request = RepairRequest { start: true, node: node.clone() };
             let reply = answered(client, request).await?;
             match reply.nodes.iter().find(|view| !view.error.is_empty()) {
                 Some(view) => Err(Status::unavailable(format!("{}: {}", view.node, view.error))),
-                None => Ok(format!("{node} compares its copies. View 3 shows how far it is")),
+                None => Ok(format!("{node} started anti-entropy. Press 3 to see its progress")),
             }
         }
     }
@@ -118,17 +121,18 @@ async fn answered<R: Rpc>(client: &Client, request: R) -> Result<R::Reply, Statu
     match timeout(ANSWER_MAX, client.call(request, None)).await {
         Ok(answer) => answer,
         Err(_) => {
-            let what = format!("the node did not answer within {} s", ANSWER_MAX.as_secs());
+            let what = format!("the node did not respond within {} s", ANSWER_MAX.as_secs());
             Err(Status::deadline_exceeded(what))
         }
     }
 }
 
-/// What went wrong, as the cluster says; `state` where it leaves out what is changed.
+/// Converts an error status into a failure response. Uses `state` if the error does not report the
+/// resulting state itself.
 fn failed(status: &Status, state: Option<&str>) -> Answer {
     let Some(told) = detail(status) else {
         let what = match status.code() {
-            Code::Unimplemented => "this node's kvd is too old for that".to_owned(),
+            Code::Unimplemented => "the connected node runs a kvd version that does not support this request".to_owned(),
             _ if status.message().is_empty() => root_cause(status),
             _ => status.message().to_owned(),
         };
@@ -142,7 +146,7 @@ fn failed(status: &Status, state: Option<&str>) -> Answer {
     Answer::Failed(said.map(|(name, text)| format!("{name}{text}")).collect())
 }
 
-/// `user@host`, for the cluster's log.
+/// Returns `user@host` for the cluster's audit log.
 fn who() -> String {
     let env = filled(|name| std::env::var(name).ok());
     let user = env("USER").or_else(|| env("LOGNAME")).unwrap_or_else(|| "unknown".to_owned());

@@ -1,4 +1,4 @@
-//! What a view shows besides the cluster itself, asked for again and again while it is open.
+//! Polls the details that the open view needs in addition to cluster samples.
 
 use super::events::{Events, Since};
 use crate::event::{Event, Feed};
@@ -12,13 +12,14 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 
-/// Time between an answer and the next question.
+/// Delay between the end of one polling round and the start of the next.
 const EVERY: Duration = Duration::from_secs(2);
 
-/// The node asks every other, and waits for one that is frozen.
+/// Timeout for one request. The connected node queries all peers and may wait for a frozen one.
 const ANSWER_MAX: Duration = Duration::from_secs(5);
 
-/// Asks one node as long as anybody listens. What it does not answer gets old on screen.
+/// Polls one node until the dashboard stops listening. If a request fails, the previous response
+/// remains until it expires.
 pub(super) async fn run(
     client: Client,
     mut wanted: watch::Receiver<Wanted>,
@@ -69,7 +70,7 @@ pub(super) async fn run(
     }
 }
 
-/// What its values mean now, and what others would.
+/// Fetches the effects of a keyspace's current quorum settings and of the alternatives.
 async fn meanings(client: &Client, keyspace: &str) -> Option<Meanings> {
     let keyspace = keyspace.to_owned();
     let request = GetSafetyRequest { keyspace: keyspace.clone(), ..Default::default() };

@@ -1,4 +1,4 @@
-//! What happened, as every node saw it: asked again and again, each time for what may be new.
+//! Incrementally polls the event logs of all nodes.
 
 use proto::client::Client;
 use proto::v1::{EventsReply, EventsRequest};
@@ -7,24 +7,26 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tonic::Code;
 
-/// The node asks every other, and waits for one that is frozen.
+/// Timeout for one request. The connected node queries all peers and may wait for a frozen one.
 const ANSWER_MAX: Duration = Duration::from_secs(5);
 
-/// The nodes' clocks differ by less: events of a node whose clock is behind are not missed.
+/// Maximum expected clock skew. Requests overlap by this much so that events from a node with a
+/// slow clock are not missed.
 const CLOCKS_MS: u64 = 60_000;
 
-/// How far back the first question goes.
+/// The start time of the first request, in Unix milliseconds.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Since(pub(super) u64);
 
-/// Remembers what was told, by one node.
+/// Tracks which events have already been fetched through the connected node.
 #[derive(Debug)]
 pub(super) struct Events {
     first: u64,
-    /// Latest event of all when each node was last heard: what is older of it has been told.
+    /// For each node, the newest event time in the cluster when that node last responded. The
+    /// node's older events have already been fetched.
     heard: BTreeMap<String, u64>,
     latest: u64,
-    /// This node's kvd does not know the question.
+    /// Whether the connected node runs a kvd version without the events RPC.
     is_old: bool,
 }
 
@@ -33,7 +35,8 @@ impl Events {
         Self { first, heard: BTreeMap::new(), latest: 0, is_old: false }
     }
 
-    /// Asks for more. An older kvd is asked once, and stands for a cluster of which nobody tells.
+    /// Fetches new events. If the node does not support the RPC, returns an empty reply once and
+    /// sends no further requests.
     pub(super) async fn ask(&mut self, client: &Client) -> Option<EventsReply> {
         if self.is_old {
             return None;
@@ -87,11 +90,11 @@ mod tests {
         let mut events = Events::new(Since(5));
         assert_eq!(events.since(), 5);
         events.take(&EventsReply { nodes: vec![node("n1", 100_000, ""), node("n2", 7, "")] });
-        assert_eq!(events.since(), 40_000, "n2 has told all it had");
+        assert_eq!(events.since(), 40_000, "n2 has reported all its events");
         let reply = EventsReply { nodes: vec![node("n1", 900_000, ""), node("n2", 0, "down")] };
         events.take(&reply);
         assert_eq!(events.since(), 40_000);
         events.take(&EventsReply { nodes: vec![node("n1", 900_000, "")] });
-        assert_eq!(events.since(), 840_000, "n2 is no member any more");
+        assert_eq!(events.since(), 840_000, "n2 is no longer a member");
     }
 }

@@ -1,4 +1,4 @@
-//! A recording in place of the network.
+//! Replays a recording in place of the network feed.
 
 use super::Handle;
 use crate::event::Event;
@@ -11,7 +11,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, watch};
 
-/// A time of the recording passes as this time does, `speed` times as fast.
+/// Maps wall-clock time to recording time, which runs `speed` times as fast.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     begun: Instant,
@@ -20,7 +20,7 @@ pub struct Clock {
 }
 
 impl Clock {
-    /// Now, in the time of the recording.
+    /// Returns the recording time that corresponds to `at`.
     pub fn now(&self, at: Instant) -> Millis {
         let passed = at.saturating_duration_since(self.begun).mul_f64(self.speed);
         self.first.saturating_add(passed.as_millis() as Millis)
@@ -32,30 +32,31 @@ impl Clock {
     }
 }
 
-/// Plays the recording at `path`, `speed` times as fast as it was made.
+/// Starts replaying the recording at `path` at `speed` times its original speed.
 ///
 /// # Errors
-/// If there is none.
+///
+/// Fails if the file cannot be read, is not a recording, or is empty.
 pub fn replay(path: &Path, speed: f64) -> io::Result<(Handle, Clock)> {
     let mut recording = Recording::new(BufReader::new(File::open(path)?))?;
     let Some(first) = recording.read()? else {
-        return Err(io::Error::other("nothing was recorded"));
+        return Err(io::Error::other("the recording is empty"));
     };
     let clock = Clock { begun: Instant::now(), first: first.0, speed };
     let (sender, events) = mpsc::channel(super::EVENTS_MAX);
     let answers = sender.downgrade();
-    // Files have no asynchronous reads, and this waits a lot.
+    // Use a thread, because file reads block and playback mostly sleeps.
     thread::spawn(move || {
         let mut next = Some(first);
         while let Some((at, feed)) = next {
             thread::sleep(clock.until(at));
             if sender.blocking_send(Event::Replayed(feed, at)).is_err() {
-                return; // nobody looks any more
+                return; // The dashboard has exited.
             }
-            // Damage ends it as the end does: what came before is worth a look.
+            // Treat corruption as the end of the file, since the earlier records are still useful.
             next = recording.read().unwrap_or(None);
         }
-        // The last picture stays until somebody has seen enough of it.
+        // Keep the channel open so that the last frame stays on screen until the user quits.
         while !sender.is_closed() {
             thread::sleep(Duration::from_millis(100));
         }

@@ -1,13 +1,14 @@
-//! What is only asked for while a view shows it: partitions, how repair goes, layout, operations.
+//! Details that are fetched only while a view needs them, such as partitions, anti-entropy status,
+//! the layout and operations.
 
 use super::{Cluster, Lag, Meanings, Millis, Moves, Ring};
 use proto::v1::{NodeSafety, PairView, PartitionView, PartitionsReply, RepairReply, SafetyReply};
 use std::collections::BTreeMap;
 
-/// An answer older than this says nothing about now.
+/// Responses older than this are considered stale and are not shown.
 const AGE_MAX: Millis = 10_000;
 
-/// What a view needs besides the cluster itself.
+/// The details that a view needs in addition to cluster samples.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Wanted {
     pub partitions: bool,
@@ -16,71 +17,71 @@ pub struct Wanted {
     pub ops: bool,
     pub safety: bool,
     pub events: bool,
-    /// What other values would mean for this keyspace.
+    /// The keyspace for which to evaluate alternative quorum settings.
     pub keyspace: Option<String>,
 }
 
 impl Wanted {
-    /// Whether it is anything.
+    /// Returns whether any detail is requested.
     pub fn some(&self) -> bool {
         *self != Self::default()
     }
 }
 
-/// The last answers, and when they came.
+/// The latest detail responses and the times at which they were received.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Details {
-    /// With the worst lag of each.
+    /// The partitions, with the worst replica lag of each.
     pub(super) partitions: Option<((PartitionsReply, Vec<Lag>), Millis)>,
     pub(super) repair: Option<(RepairReply, Millis)>,
     pub(super) ring: Option<Ring>,
     pub(super) moves: Option<(Moves, Millis)>,
     pub(super) meanings: Option<(Meanings, Millis)>,
-    /// By name of the node.
+    /// Whether each node is safe to stop, keyed by node name.
     safety: Option<(BTreeMap<String, NodeSafety>, Millis)>,
 }
 
 impl Cluster {
-    /// Takes in who holds what.
+    /// Stores the replica status of all partitions.
     pub fn take_partitions(&mut self, reply: PartitionsReply, now: Millis) {
-        // Once for each answer: a large cluster has a hundred thousand copies, and a frame no time to
-        // look at each.
+        // Compute the lags once per response. A large cluster has 100,000 replicas, too many to
+        // scan in every frame.
         let lags = worst_lags(&reply, reply.observed_at_ms);
         self.details.partitions = Some(((reply, lags), now));
     }
 
-    /// Takes in how repair goes.
+    /// Stores the anti-entropy status.
     pub fn take_repair(&mut self, reply: RepairReply, now: Millis) {
         self.details.repair = Some((reply, now));
     }
 
-    /// Takes in which nodes may be stopped.
+    /// Stores which nodes are safe to stop.
     pub fn take_safety(&mut self, reply: SafetyReply, now: Millis) {
         let nodes = reply.nodes.into_iter().map(|node| (node.node.clone(), node)).collect();
         self.details.safety = Some((nodes, now));
     }
 
-    /// What would become of requests if a node stopped, unless it was not told lately.
+    /// Returns the effect on requests of stopping a node, unless the data is missing or stale.
     pub fn safety(&self, name: &str, now: Millis) -> Option<&NodeSafety> {
         fresh(self.details.safety.as_ref(), now)?.get(name)
     }
 
-    /// Whether that was told lately of any.
+    /// Returns whether fresh safe-to-stop data is available.
     pub fn knows_safety(&self, now: Millis) -> bool {
         fresh(self.details.safety.as_ref(), now).is_some()
     }
 
-    /// Who holds what, unless it was not told lately.
+    /// Returns the replica status of all partitions, unless it is missing or stale.
     pub fn partitions(&self, now: Millis) -> Option<&PartitionsReply> {
         fresh(self.details.partitions.as_ref(), now).map(|(reply, _)| reply)
     }
 
-    /// The worst lag of each partition, in ring order, likewise.
+    /// Returns the worst lag of each partition in ring order, unless the data is missing or stale.
     pub fn partition_lags(&self, now: Millis) -> Option<&[Lag]> {
         fresh(self.details.partitions.as_ref(), now).map(|(_, lags)| lags.as_slice())
     }
 
-    /// How repair goes, unless it was not told lately.
+    /// Returns the anti-entropy status, unless it is missing or stale.
     pub fn repair(&self, now: Millis) -> Option<&RepairReply> {
         fresh(self.details.repair.as_ref(), now)
     }
@@ -90,14 +91,14 @@ pub(super) fn fresh<T>(told: Option<&(T, Millis)>, now: Millis) -> Option<&T> {
     told.filter(|(_, at)| now.saturating_sub(*at) <= AGE_MAX).map(|(told, _)| told)
 }
 
-/// The worst lag of a partition's copies, and whose it is.
+/// Returns the worst lag among a partition's replicas, and the name of that replica's node.
 pub fn worst(partition: &PartitionView, now: Millis) -> Option<(Lag, &str)> {
     let lags = partition.replicas.iter().map(|it| (Lag::of_replica(it), it.node.as_str()));
     lags.max_by_key(|(lag, _)| lag.badness(now))
 }
 
-/// For each number of live copies elsewhere, how many partitions of `node` have so many; and how
-/// many each should have, itself included.
+/// Returns a histogram of the partitions on `node`, indexed by the number of live replicas on other
+/// nodes. Its length is the replication factor.
 pub fn live_elsewhere(reply: &PartitionsReply, node: &str) -> Vec<usize> {
     let mut count = vec![0; (reply.n as usize).clamp(1, 255)];
     for partition in &reply.partitions {
@@ -112,7 +113,8 @@ pub fn live_elsewhere(reply: &PartitionsReply, node: &str) -> Vec<usize> {
     count
 }
 
-/// Partitions that would have fewer than `quorum` live replicas without `node`, in ring order.
+/// Returns the partitions that would have fewer than `quorum` live replicas without `node`, in ring
+/// order.
 pub fn thin_without(reply: &PartitionsReply, node: &str, quorum: usize) -> Vec<u32> {
     let thin = |partition: &&PartitionView| {
         let holds = partition.replicas.iter().any(|replica| replica.node == node);
@@ -122,22 +124,22 @@ pub fn thin_without(reply: &PartitionsReply, node: &str, quorum: usize) -> Vec<u
     reply.partitions.iter().filter(thin).map(|partition| partition.partition).collect()
 }
 
-/// What all rounds of repair together tell.
+/// A summary of the anti-entropy rounds of all nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rounds {
-    /// Pairs that compare now, each once.
+    /// The distinct node pairs that are currently running a round.
     pub running: Vec<(String, String)>,
-    /// Keys brought level in the last round of each pair, and in all of them.
+    /// Number of keys repaired in the last round of each pair. `repaired` counts all rounds.
     pub repaired_last: u64,
     pub repaired: u64,
-    /// Rounds that ended.
+    /// Number of completed rounds.
     pub ended: u64,
-    /// The first that could not be asked or whose last round failed, and why.
+    /// The first unreachable node or failed pair, and its error.
     pub failed: Option<(String, String)>,
 }
 
 impl Rounds {
-    /// Sums up an answer.
+    /// Summarizes an anti-entropy status reply.
     pub fn of(reply: &RepairReply) -> Self {
         let mut all = Self::default();
         for view in &reply.nodes {

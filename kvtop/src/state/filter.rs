@@ -1,6 +1,6 @@
-//! A filter as operators type it: `zone:a state!=up lag>10s`, or any words.
+//! Filter expressions, such as `zone:a state!=up lag>10s` or plain words.
 
-/// Longer text is not taken in.
+/// Maximum length of a filter expression. Longer input is truncated.
 const FILTER_CHARS_MAX: usize = 60;
 
 /// Suffixes of values other than durations, and their factors: percentages, counts and bytes.
@@ -15,7 +15,7 @@ const UNITS: [(&str, f64); 8] = [
     ("", 1.0),
 ];
 
-/// Terms of which all must hold. Without any, everything does.
+/// A conjunction of terms. An empty filter matches everything.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Filter {
     text: String,
@@ -24,16 +24,17 @@ pub struct Filter {
 
 #[derive(Clone, Debug, PartialEq)]
 enum Term {
-    /// `zone:a`, `n7`: stands somewhere in the text.
+    /// Matches if the text contains this substring (`zone:a`, `n7`).
     Has(String),
-    /// `state!=up`, `!n7`: stands nowhere.
+    /// Matches if the text does not contain this substring (`state!=up`, `!n7`).
     Lacks(String),
     Above(String, f64),
     Below(String, f64),
 }
 
 impl Filter {
-    /// Reads `text`; what is not finished yet holds for all, so that rows do not vanish meanwhile.
+    /// Parses a filter expression. Incomplete terms match everything, so that rows do not disappear
+    /// while the user is typing.
     pub fn of(text: &str) -> Self {
         let text: String = text.chars().take(FILTER_CHARS_MAX).collect();
         let terms = text.split_whitespace().filter_map(term).collect();
@@ -48,8 +49,8 @@ impl Filter {
         self.terms.is_empty()
     }
 
-    /// Whether something holds that reads `text`, as `node:n7 zone:a`, and whose numbers `number`
-    /// knows by name. What is not known is neither above nor below anything.
+    /// Returns whether an item matches. `text` is its searchable text, such as `node:n7 zone:a`,
+    /// and `number` looks up its numeric fields by name. Unknown values match neither `>` nor `<`.
     pub fn holds(&self, text: &str, number: impl Fn(&str) -> Option<f64>) -> bool {
         let text = text.to_lowercase();
         self.terms.iter().all(|term| match term {
@@ -75,7 +76,7 @@ fn term(word: &str) -> Option<Term> {
     match lower.strip_prefix('!') {
         Some("") => None,
         Some(rest) => Some(Term::Lacks(rest.to_owned())),
-        // `state!` will be `state!=up`.
+        // Treat `state!` as an incomplete `state!=up`.
         None => Some(Term::Has(lower.trim_end_matches('!').replace('=', ":"))),
     }
 }
@@ -113,7 +114,7 @@ mod tests {
         }
         assert!(holds("lag>10000ms disk<0.1k") && !holds("lag>1m"));
         assert!(holds("lag<1m30s lag>-1s") && !holds("lag>1h30m") && !holds("lag<80us"));
-        assert!(!holds("get>0") && !holds("get<9"), "what is not known is neither");
+        assert!(!holds("get>0") && !holds("get<9"), "unknown values match no comparison");
     }
 
     #[test]

@@ -1,27 +1,27 @@
-//! What the whole cluster did in the last half hour, for charts and latencies.
+//! Cluster-wide metrics for the last 30 minutes, used for charts and latency percentiles.
 
 use super::rates::Latency;
 use super::steps::{Slices, Steps, Stretch};
 use super::{Load, Millis, Rates};
 use proto::histogram::{BUCKETS, quantile};
 
-/// So long every sample is kept.
+/// How long samples are kept at full resolution.
 const FINE_SPAN: Millis = 5 * 60_000;
 
-/// What is measured rather than counted: of all nodes together, or of the one that is worst.
+/// Cluster-wide gauges. Each is either a sum over all nodes or the value of the worst node.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Gauges {
-    /// Milliseconds that the node furthest behind lacks, of those of which it is known.
+    /// The highest known replica lag of any node, in milliseconds.
     pub lag: Option<f64>,
-    /// Keys kept for nodes that missed them.
+    /// Number of pending hints.
     pub kept: Option<f64>,
-    /// Percent of the fullest disk in use.
+    /// Usage of the fullest disk, in percent.
     pub disk: Option<f64>,
-    /// Percent of what has to move that has; `None`: nothing has to.
+    /// Transfer progress in percent, or `None` if no data is being transferred.
     pub moved: Option<f64>,
 }
 
-/// The time between two samples, or a step of several.
+/// The metrics for the interval between two samples, or for several merged intervals.
 #[derive(Clone, Debug)]
 pub struct Point {
     from: Millis,
@@ -39,7 +39,8 @@ impl Point {
         Self { from, to, rates: None, gets: none(), puts: none(), gauges }
     }
 
-    /// Adds a node. Without `news` its latencies are those already counted in the point before.
+    /// Adds a node's load. Its latencies are added only if `is_new_report` is true, because
+    /// otherwise the previous point has already counted them.
     pub(super) fn add(&mut self, load: &Load, news: bool) {
         self.rates = Some(self.rates.unwrap_or_default() + load.rates);
         if news {
@@ -85,7 +86,7 @@ impl Stretch for Point {
     }
 }
 
-/// Points in order of time; where none lies, nothing is known.
+/// Points in chronological order. Times not covered by a point have no data.
 #[derive(Clone, Debug)]
 pub struct History(Steps<Point>);
 
@@ -100,17 +101,17 @@ impl History {
         self.0.push(point);
     }
 
-    /// Number of points that know a rate.
+    /// Returns the number of points that have rates.
     pub fn known(&self) -> usize {
         self.0.iter().filter(|point| point.rates.is_some()).count()
     }
 
-    /// Mean rate in each slice; `None` where nothing is known.
+    /// Returns the mean rate in each slice, or `None` for slices without data.
     pub fn rates(&self, slices: Slices, what: fn(&Rates) -> f64) -> Vec<Option<f64>> {
         slices.edges().map(|(from, to)| self.mean(from, to, what)).collect()
     }
 
-    /// The worst that was measured in each slice.
+    /// Returns the maximum of a gauge in each slice.
     pub fn gauges(&self, slices: Slices, what: fn(&Gauges) -> Option<f64>) -> Vec<Option<f64>> {
         let worst = |(from, to)| {
             self.0.within(from, to).filter_map(|point| what(&point.gauges)).reduce(f64::max)
@@ -118,8 +119,7 @@ impl History {
         slices.edges().map(worst).collect()
     }
 
-    /// Latencies, in microseconds, that shares `q` of the requests in each slice did not exceed: a
-    /// series for each.
+    /// Returns one series for each quantile in `q`, with the latency of each slice in microseconds.
     pub fn latencies<const N: usize>(
         &self,
         slices: Slices,
@@ -132,24 +132,24 @@ impl History {
         q.map(one)
     }
 
-    /// How many requests of each slice were how slow.
+    /// Returns the latency histogram of each slice.
     pub fn histograms(&self, slices: Slices, puts: bool) -> Vec<[u64; BUCKETS]> {
         let of: fn(&Point) -> &Latency =
             if puts { |point| &point.puts } else { |point| &point.gets };
         slices.edges().map(|(from, to)| self.histogram(from, to, of)).collect()
     }
 
-    /// Latency, in microseconds, that a share `q` of the gets between two moments did not exceed.
+    /// Returns the `q` quantile of get latency between `from` and `to`, in microseconds.
     pub fn get_latency(&self, from: Millis, to: Millis, q: f64) -> Option<u64> {
         self.latency(from, to, q, |point| &point.gets)
     }
 
-    /// The same of puts and deletes.
+    /// Returns the `q` quantile of put and delete latency between `from` and `to`, in microseconds.
     pub fn put_latency(&self, from: Millis, to: Millis, q: f64) -> Option<u64> {
         self.latency(from, to, q, |point| &point.puts)
     }
 
-    /// When the last sample came.
+    /// Returns the time of the latest sample.
     pub fn end(&self) -> Option<Millis> {
         self.0.iter().next_back().map(|point| point.to)
     }

@@ -1,44 +1,47 @@
-//! How far a node is behind, how that went lately, and whether it gets less.
+//! Replica lag: how far a node is behind, its recent history, and whether it is catching up.
 
 use super::{Level, Millis, Node};
 use std::collections::VecDeque;
 
-/// Known lag from which a node is marked, and is critical.
+/// The warning and critical thresholds for replica lag.
 pub const LAG: (Millis, Millis) = (10_000, 60_000);
 
-/// So long after its last comparison with one of the others a node counts as not proven.
+/// A node gets a warning if it has not been verified in sync with some peer for this long.
 pub const CHECKED: Millis = 20 * 60_000;
 
-/// How far the history of lag reaches back.
+/// The time span of the lag history.
 pub const LAG_SPAN: Millis = 15 * 60_000;
 
-/// One step of it.
+/// The resolution of the lag history.
 const STEP: Millis = 10_000;
 
-/// Steps kept. The oldest goes when it is full.
+/// Maximum number of steps in the history. The oldest step is dropped first.
 const STEPS_MAX: usize = (LAG_SPAN / STEP) as usize + 1;
 
-/// A drain rate is of the samples of so long: when it turns, that must not be hidden for longer.
-/// Of two samples if they are further apart.
+/// The window over which the drain rate is computed. It is short so that a change of direction
+/// shows quickly. At least two samples are used, even if they are further apart.
 const DRAIN_SPAN: Millis = 4_000;
 
-/// A shorter time tells too little: nodes tell once a second.
+/// Minimum window for a drain rate. Nodes report only once per second, so a shorter window is
+/// unreliable.
 const DRAIN_LEAST: Millis = 2_000;
 
-/// Samples further apart say nothing about now.
+/// Samples older than this are not used for the drain rate.
 const DRAIN_GAP_MAX: Millis = 180_000;
 
-/// Samples kept for it. The oldest goes when it is full.
+/// Maximum number of samples kept for the drain rate. The oldest sample is dropped first.
 const SAMPLES_MAX: usize = 64;
 
-/// What a node is known to lack.
+/// The writes that a node is known to be missing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lag {
-    /// Nobody can say: one that may keep something for it was not heard, or had no room.
+    /// The lag is unknown, because a node that may hold hints did not respond or ran out of hint
+    /// storage.
     Unknown,
-    /// Nothing, and everybody was heard.
+    /// No writes are missing, and all nodes responded.
     Nothing,
-    /// Writes since this moment, on the viewpoint's clock; `more`: or since earlier.
+    /// Writes are missing since `at_ms` on the connected node's clock. If `more` is set, older
+    /// writes may be missing too.
     Since { at_ms: Millis, more: bool },
 }
 
@@ -53,7 +56,7 @@ impl Lag {
         }
     }
 
-    /// Of one copy of a partition.
+    /// Returns the lag of one replica of a partition.
     pub fn of_replica(replica: &proto::v1::ReplicaView) -> Self {
         match (replica.since_ms, replica.known) {
             (0, false) => Self::Unknown,
@@ -62,7 +65,8 @@ impl Lag {
         }
     }
 
-    /// How long, at `now` on the viewpoint's clock; 0 if nothing is missing.
+    /// Returns the age of the oldest missing write at `now` on the connected node's clock. Returns
+    /// 0 if nothing is missing, and `None` if the lag is unknown.
     pub fn age(self, now: Millis) -> Option<Millis> {
         match self {
             Self::Unknown => None,
@@ -80,8 +84,8 @@ impl Lag {
         }
     }
 
-    /// Order by how bad it is: what is known to be missing, the longest first of all; then what
-    /// nobody knows; then nothing.
+    /// Returns a sort key by severity. Known lag ranks highest, ordered by age, followed by unknown
+    /// lag and then no lag.
     pub fn badness(self, now: Millis) -> (u8, Millis) {
         match self {
             Self::Since { .. } => (2, self.age(now).unwrap_or(0)),
@@ -91,24 +95,25 @@ impl Lag {
     }
 }
 
-/// One node's lag over time.
+/// The lag history of one node.
 #[derive(Clone, Debug, Default)]
 pub struct LagTrack {
-    /// Beginning of a step and the worst in it; `None`: not known.
+    /// The start time and worst lag of each step. The lag is `None` if it was unknown.
     steps: VecDeque<(Millis, Option<Millis>)>,
-    /// When and how many keys, while the same nodes were heard.
+    /// The time and number of missing keys of each sample. Cleared when the set of responding nodes
+    /// changes.
     samples: VecDeque<(Millis, u64)>,
     unheard: Vec<String>,
 }
 
 impl LagTrack {
-    /// Takes in what was seen at `now` on the viewpoint's clock.
+    /// Records the lag observed at `now` on the connected node's clock.
     pub(super) fn take(&mut self, seen: Option<&proto::v1::Lag>, now: Millis) {
         let age = Lag::of(seen).age(now);
         let step = now / STEP * STEP;
         match self.steps.back_mut() {
             Some((at, worst)) if *at == step => *worst = (*worst).max(age),
-            Some((at, _)) if *at > step => self.steps.clear(), // that clock was set back
+            Some((at, _)) if *at > step => self.steps.clear(), // The clock went backward.
             _ => self.steps.push_back((step, age)),
         }
         if self.steps.len() > STEPS_MAX {
@@ -132,16 +137,16 @@ impl LagTrack {
         }
     }
 
-    /// Keys a second that it lacks more, or with a minus less; `None` while there are too few
-    /// samples.
+    /// Returns the change in missing keys per second, which is negative while the node catches up.
+    /// Returns `None` if there are too few samples.
     pub fn drain(&self) -> Option<f64> {
         let ((from, before), (to, after)) = (self.samples.front()?, self.samples.back()?);
         let passed = to.saturating_sub(*from);
         (passed >= DRAIN_LEAST).then(|| (*after as f64 - *before as f64) / (passed as f64 / 1000.0))
     }
 
-    /// The worst in each of `columns` equal slices of [`LAG_SPAN`] up to `end`, the oldest first;
-    /// `None` where nothing is known.
+    /// Returns the worst lag in each of `columns` equal slices of the [`LAG_SPAN`] ending at `end`,
+    /// oldest first. Slices without data are `None`.
     pub fn slices(&self, end: Millis, columns: usize) -> Vec<Option<f64>> {
         let edge = |column: usize| {
             let back = LAG_SPAN * (columns - column) as u64 / columns.max(1) as u64;
@@ -157,17 +162,18 @@ impl LagTrack {
 }
 
 impl Node {
-    /// What it is known to lack.
+    /// Returns the node's replica lag.
     pub fn lag(&self) -> Lag {
         Lag::of(self.seen.lag.as_ref())
     }
 
-    /// When it last matched with the one it compared with the longest ago; `None`: not known.
+    /// Returns the time at which the node was last verified in sync with its least recently checked
+    /// peer, if known.
     pub fn checked_at(&self) -> Option<Millis> {
         self.seen.lag.as_ref().map(|lag| lag.checked_at_ms).filter(|at| *at > 0)
     }
 
-    /// How its last comparison is to be taken at `now`.
+    /// Returns the severity of the time since the node was last verified in sync.
     pub fn checked_level(&self, now: Millis) -> Level {
         match self.checked_at().map(|at| now.saturating_sub(at)) {
             None => Level::Unknown,
@@ -176,7 +182,8 @@ impl Node {
         }
     }
 
-    /// It lost data, and has no vote in gets until it is level again.
+    /// Returns whether the node has lost data. Such a node does not count toward read quorums until
+    /// it is in sync again.
     pub fn lost_data(&self) -> bool {
         self.seen.stats.as_ref().is_some_and(|stats| stats.lost_data)
     }
@@ -211,7 +218,7 @@ mod tests {
         track.take(Some(&seen(60, 1, &[])), 12_000);
         assert_eq!(track.drain(), Some(-20.0));
         track.take(Some(&seen(10, 1, &["n2"])), 13_000);
-        assert_eq!(track.drain(), None, "n2 is not heard: what it keeps is no longer counted");
+        assert_eq!(track.drain(), None, "n2 did not respond, so its hints are no longer counted");
         track.take(Some(&seen(40, 1, &["n2"])), 16_000);
         assert_eq!(track.drain(), Some(10.0));
         (0..1_000).for_each(|i| track.take(Some(&seen(i, 1, &[])), 20_000 + i));
@@ -228,9 +235,9 @@ mod tests {
         }
         assert_eq!(track.drain(), Some(-100.0));
         track.take(Some(&seen(2_300, 1, &[])), 83_000);
-        assert_eq!(track.drain(), Some(-50.0), "once a minute");
+        assert_eq!(track.drain(), Some(-50.0), "samples are one minute apart");
         track.take(Some(&seen(0, 1, &[])), 900_000);
-        assert_eq!(track.drain(), None, "nothing was heard for long");
+        assert_eq!(track.drain(), None, "the previous sample is too old");
     }
 
     #[test]
@@ -245,6 +252,6 @@ mod tests {
         (0..5_000).for_each(|i| track.take(None, end + i * STEP));
         assert_eq!(track.steps.len(), STEPS_MAX);
         track.take(None, 5);
-        assert!(track.steps.len() < 2, "a clock that was set back begins anew");
+        assert!(track.steps.len() < 2, "the history restarts when the clock goes backward");
     }
 }

@@ -1,30 +1,32 @@
-//! The log: what happened, and who saw it. The viewpoint tells its own events with every sample; those
-//! of all nodes are asked for by the view that shows them.
+//! The event log, including which nodes reported each event. Every sample contains the connected
+//! node's own events. The events of all nodes are fetched only for the log view.
 
 use super::{Level, Millis};
 use proto::natural;
 use proto::v1::{ClusterView, Event, EventsReply};
 use std::collections::{BTreeMap, VecDeque};
 
-/// Entries kept. The oldest goes when it is full; a node keeps as many.
+/// Maximum number of entries, equal to the number that a node retains. The oldest entry is dropped
+/// first.
 const ENTRIES_MAX: usize = 1024;
 
-/// Nodes notice the same thing so far apart at most; their clocks may be as far.
+/// Identical events from different nodes within this window are merged. The window also allows for
+/// clock skew.
 const TOGETHER: Millis = 10_000;
 
-/// One thing that happened.
+/// An event in the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// When the first saw it.
+    /// The time at which the event was first observed.
     pub at_ms: Millis,
     pub level: Level,
     pub text: String,
-    /// Names of the nodes; of none: kvtop itself.
+    /// The names of the nodes that reported the event. Empty for events from kvtop itself.
     pub seen_by: Vec<String>,
 }
 
 impl Entry {
-    /// What a filter reads of it.
+    /// Returns the text that filters are matched against.
     pub fn haystack(&self) -> String {
         let level = match self.level {
             Level::Ok => "ok",
@@ -36,26 +38,27 @@ impl Entry {
     }
 }
 
-/// Events in order of time.
+/// Events in chronological order.
 #[derive(Clone, Debug, Default)]
 pub struct Log {
     entries: VecDeque<Entry>,
-    /// Time and number of each node's last event: one that was started anew numbers them from 1 again.
+    /// The time and sequence number of each node's last event. The time is needed because sequence
+    /// numbers restart at 1 when a node restarts.
     last: BTreeMap<String, (Millis, u64)>,
     told: Option<Told>,
 }
 
-/// Who told of events when all were asked.
+/// The nodes that did and did not respond to the last request for all events.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Told {
-    /// How many nodes did; none: the viewpoint's kvd cannot ask the others.
+    /// Number of nodes that responded. Zero if the connected node cannot query its peers.
     pub heard: usize,
-    /// Who did not, and why.
+    /// The nodes that did not respond, each with its error.
     pub unheard: Vec<(String, String)>,
 }
 
 impl Log {
-    /// Takes in a sample's events; `before` was the viewpoint then.
+    /// Adds the events in a sample. `before` is the connected node of the previous sample.
     pub(super) fn take(&mut self, view: &ClusterView, before: &str) {
         self.take_of(&view.viewpoint, &view.events);
         if !before.is_empty() && before != view.viewpoint {
@@ -64,13 +67,13 @@ impl Log {
             self.add(Entry {
                 at_ms: view.observed_at_ms,
                 level: Level::Ok,
-                text: format!("kvtop: seen via {via} from here on, before via {before}"),
+                text: format!("kvtop: switched from {before} to {via}"),
                 seen_by: Vec::new(),
             });
         }
     }
 
-    /// Takes in what every node tells.
+    /// Adds the events reported by all nodes.
     pub fn take_all(&mut self, reply: EventsReply) {
         let mut told = Told::default();
         for node in reply.nodes {
@@ -83,17 +86,18 @@ impl Log {
         self.told = Some(told);
     }
 
-    /// Who told when all were last asked; `None`: they were not.
+    /// Returns which nodes responded to the last request for all events, or `None` if there has
+    /// been no such request.
     pub fn told(&self) -> Option<&Told> {
         self.told.as_ref()
     }
 
-    /// The newest first.
+    /// Returns the entries, newest first.
     pub fn newest(&self) -> impl Iterator<Item = &Entry> {
         self.entries.iter().rev()
     }
 
-    /// What had happened by then.
+    /// Returns a copy of the log with only the events up to `then`.
     pub(super) fn until(&self, then: Millis) -> Self {
         let entries = self.entries.iter().filter(|entry| entry.at_ms <= then).cloned().collect();
         Self { entries, last: self.last.clone(), told: self.told.clone() }
@@ -115,7 +119,8 @@ impl Log {
         }
     }
 
-    /// Puts it in its place. What several nodes saw at about the same time is one entry.
+    /// Inserts an entry in chronological order, or merges it with the same event reported by other
+    /// nodes at about the same time.
     fn add(&mut self, new: Entry) {
         let place = self.entries.partition_point(|entry| entry.at_ms <= new.at_ms);
         let near = |entry: &Entry| entry.at_ms.abs_diff(new.at_ms) <= TOGETHER;
@@ -169,7 +174,7 @@ mod tests {
         log.take(&view("n1", &[]), "n1");
         assert_eq!(told(&log), ["c n1", "b n1", "a n1"]);
         log.take(&view("n1", &[(1, 9, "started")]), "n1");
-        assert_eq!(told(&log)[0], "started n1", "it counts from 1 again");
+        assert_eq!(told(&log)[0], "started n1", "sequence numbers restart at 1");
     }
 
     #[test]
@@ -177,7 +182,7 @@ mod tests {
         let mut log = Log::default();
         log.take(&view("n1", &[(7, 7, "n3 down")]), "");
         log.take(&view("n2", &[(1, 8, "n3 down"), (2, 90_000, "n1 down")]), "n1");
-        let seen = "kvtop: seen via n2 from here on, before via n1 ";
+        let seen = "kvtop: switched from n1 to n2 ";
         assert_eq!(told(&log), [seen, "n1 down n2", "n3 down n1+n2"]);
     }
 

@@ -1,33 +1,34 @@
-//! Operations: how far those under way are, whom they move, what does not get on.
+//! The progress of operations, the nodes that they affect, and their transfer rates.
 
 use super::{Cluster, Millis};
 use proto::op::is_over;
 use proto::v1::{MoveNode, MovePair, Op, OpsReply};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// A rate is of the answers of so long, or of two if they are further apart.
+/// The window over which a transfer rate is computed. At least two responses are used, even if they
+/// are further apart.
 const RATE_SPAN: Millis = 10_000;
 
-/// Pairs whose rate is followed. Of more no rate is known.
+/// Maximum number of node pairs whose transfer rate is tracked.
 const PAIRS_MAX: usize = 4_096;
 
-/// A share that differs by less is the same: it went through a division.
+/// Shares that differ by less than this are considered equal, to allow for rounding errors.
 const SHARE_LEAST: f64 = 1e-6;
 
-/// Operations as last told, and what follows from earlier answers.
+/// The latest list of operations, with transfer rates derived from earlier responses.
 #[derive(Clone, Debug, Default)]
 pub struct Moves {
     pub reply: OpsReply,
-    /// Who gains and loses by the newest operation under way.
+    /// The nodes that gain or lose replicas in the newest running operation.
     nodes: BTreeMap<String, MoveNode>,
     paces: BTreeMap<(String, String), Pace>,
 }
 
-/// When, and how many bytes there were.
+/// Samples of the bytes transferred so far, each with its time.
 type Pace = VecDeque<(Millis, u64)>;
 
 impl Moves {
-    /// Takes in the next answer.
+    /// Updates the state with the next response.
     pub(super) fn take(&mut self, reply: OpsReply) {
         self.reply = reply;
         let newest = self.under_way().next().cloned().unwrap_or_default();
@@ -43,19 +44,20 @@ impl Moves {
         self.paces = paces;
     }
 
-    /// Those that are not over, the newest first.
+    /// Returns the unfinished operations, newest first.
     pub fn under_way(&self) -> impl Iterator<Item = &Op> {
         self.reply.ops.iter().filter(|op| !is_over(op))
     }
 
-    /// Those that are, the last to end first.
+    /// Returns the finished operations, most recently finished first.
     pub fn ended(&self) -> Vec<&Op> {
         let mut ended: Vec<&Op> = self.reply.ops.iter().filter(|op| is_over(op)).collect();
         proto::sort::by_key(&mut ended, |op| std::cmp::Reverse((op.ended_at_ms, op.at_ms)));
         ended
     }
 
-    /// Bytes a second of a pair: as told, else by what it had before. `None`: not known.
+    /// Returns a pair's transfer rate in bytes per second, if known. Prefers the reported rate, and
+    /// otherwise derives it from earlier responses.
     pub fn rate(&self, pair: &MovePair) -> Option<f64> {
         if pair.bytes_per_second > 0 {
             return Some(pair.bytes_per_second as f64);
@@ -68,7 +70,7 @@ impl Moves {
 }
 
 fn follow(pace: &mut Pace, now: Millis, bytes: u64) {
-    // A node that started anew counts anew.
+    // The counter resets when a node restarts.
     if pace.back().is_some_and(|(at, before)| *at >= now || *before > bytes) {
         pace.clear();
     }
@@ -79,48 +81,49 @@ fn follow(pace: &mut Pace, now: Millis, bytes: u64) {
     }
 }
 
-/// Nothing more of it has to move.
+/// Returns whether all replicas between a pair of nodes have been transferred.
 pub fn is_there(pair: &MovePair) -> bool {
     pair.copies_done >= pair.copies_total
 }
 
-/// Gets or gives copies still.
+/// Returns whether the node is still receiving or handing off replicas.
 pub fn is_moving(node: &MoveNode) -> bool {
     node.waiting > 0 || (node.share_now - node.share_after).abs() > SHARE_LEAST
 }
 
-/// Has another share afterwards, or something to get.
+/// Returns whether the operation changes the node's share or the node still has replicas to
+/// receive.
 pub fn is_changing(node: &MoveNode) -> bool {
     node.waiting > 0 || (node.share_before - node.share_after).abs() > SHARE_LEAST
 }
 
 impl Cluster {
-    /// Takes in what is under way and what was.
+    /// Stores the current and past operations.
     pub fn take_ops(&mut self, reply: OpsReply, now: Millis) {
         let (mut moves, _) = self.details.moves.take().unwrap_or_default();
         moves.take(reply);
         self.details.moves = Some((moves, now));
     }
 
-    /// Operations, unless they were not told lately.
+    /// Returns the operations, unless the data is missing or stale.
     pub fn moves(&self, now: Millis) -> Option<&Moves> {
         super::details::fresh(self.details.moves.as_ref(), now)
     }
 
-    /// A node's share before, now and after the newest operation under way.
+    /// Returns a node's share before, during and after the newest running operation.
     pub fn change(&self, name: &str, now: Millis) -> Option<&MoveNode> {
         self.moves(now)?.nodes.get(name)
     }
 
-    /// Those that the newest operation under way names and the view of the cluster does not: they
-    /// are no members any more, and hand on what they hold.
+    /// Returns the nodes that are no longer members but are still handing off data in the newest
+    /// running operation.
     pub fn leaving(&self, now: Millis) -> Vec<&MoveNode> {
         let members: BTreeSet<&str> = self.nodes.iter().map(|it| it.seen.name.as_str()).collect();
         let named = self.moves(now).into_iter().flat_map(|moves| moves.nodes.values());
         named.filter(|node| is_moving(node) && !members.contains(node.node.as_str())).collect()
     }
 
-    /// Whether a node's copies are on their way, to it or from it.
+    /// Returns whether replicas are being transferred to or from a node.
     pub fn is_moving(&self, node: &super::Node, now: Millis) -> bool {
         node.is_passing() || self.change(&node.seen.name, now).is_some_and(is_moving)
     }
@@ -143,11 +146,11 @@ mod tests {
         let mut moves = Moves::default();
         let rate = |moves: &Moves| moves.rate(&moves.reply.ops[0].pairs[0]);
         moves.take(reply(1_000, 0));
-        assert_eq!(rate(&moves), None, "one answer tells none");
+        assert_eq!(rate(&moves), None, "a rate needs two responses");
         moves.take(reply(3_000, 4_000));
         assert_eq!(rate(&moves), Some(2_000.0));
         moves.take(reply(5_000, 100));
-        assert_eq!(rate(&moves), None, "it counts anew");
+        assert_eq!(rate(&moves), None, "the counter was reset");
         (6..40).for_each(|second| moves.take(reply(second * 1_000, 100)));
         assert_eq!(rate(&moves), Some(0.0));
         assert!(moves.paces.values().all(|pace| pace.len() <= 11));

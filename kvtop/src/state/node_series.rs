@@ -3,10 +3,10 @@
 use super::steps::{Steps, Stretch};
 use super::{Load, Millis, Node, Slices};
 
-/// So long every sample is kept.
+/// How long samples are kept at full resolution.
 const FINE_SPAN: Millis = 2 * 60_000;
 
-/// One of the things that are measured.
+/// A per-node metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Measure {
     Gets,
@@ -19,14 +19,14 @@ pub enum Measure {
     Kept,
 }
 
-/// How many there are.
+/// Number of [`NodeMetric`] variants.
 const MEASURES: usize = 8;
 
 /// The time series of one node.
 #[derive(Clone, Debug)]
 pub struct NodeSeries(Steps<Stay>);
 
-/// Sums of so many samples; what is not known is no number.
+/// The sum of each metric over `samples` consecutive samples. Unknown values are NaN.
 #[derive(Clone, Debug)]
 struct Stay {
     from: Millis,
@@ -60,7 +60,8 @@ impl Default for NodeSeries {
 }
 
 impl NodeSeries {
-    /// Takes in how the node was between two samples, at `then` on the viewpoint's clock.
+    /// Records the node's metrics for the interval between two samples. `then` is the sample time
+    /// on the connected node's clock.
     pub(super) fn take(&mut self, node: &Node, (from, to): (Millis, Millis), then: Millis) {
         let of = |value: fn(&Load) -> Option<f64>| node.load.as_ref().and_then(value);
         let stats = node.seen.stats.as_ref();
@@ -81,7 +82,7 @@ impl NodeSeries {
         self.0.push(Stay { from, to, samples: 1.0, sums });
     }
 
-    /// The mean in each slice; `None` where it is not known.
+    /// Returns the mean of a metric in each slice, or `None` for slices without data.
     pub fn slices(&self, slices: Slices, what: Measure) -> Vec<Option<f64>> {
         let mean = |(from, to)| {
             let means = self.0.within(from, to).map(|it| it.sums[what as usize] / it.samples);

@@ -1,4 +1,4 @@
-//! The last half hour as it was told, to look at again.
+//! The raw samples of the last 30 minutes, kept for navigating back in time.
 
 use super::{Cluster, HISTORY_SPAN, Millis};
 use prost::Message;
@@ -6,17 +6,20 @@ use proto::v1::{ClusterView, NodeView};
 use std::collections::VecDeque;
 use std::mem::take;
 
-/// So long every sample is kept; of what is older one in ten seconds.
+/// How long every sample is kept. Older samples are thinned to one per ten seconds.
 const FINE_SPAN: Millis = 5 * 60_000;
 const STEP: Millis = 10_000;
 
-/// Bytes kept. The oldest sample goes when it is full: a cluster of a thousand nodes has less past.
+/// Maximum total size of the samples. The oldest sample is dropped first, so a cluster of 1,000
+/// nodes has a shorter history.
 const BYTES_MAX: usize = 32 << 20;
 
-/// In larger clusters what everybody thinks of everybody is nearly all of a sample, and is not kept.
+/// In clusters with more nodes than this, per-peer liveness states are not kept, because they make
+/// up almost all of a sample.
 const OPINIONS_NODES_MAX: usize = 100;
 
-/// Samples in order of time, as they came over the wire: a tenth of what they take unpacked.
+/// Samples in chronological order. They are stored in protobuf encoding, which takes about 10% of
+/// their decoded size.
 #[derive(Clone, Debug, Default)]
 pub struct Past {
     samples: VecDeque<Sample>,
@@ -30,10 +33,10 @@ struct Sample {
 }
 
 impl Past {
-    /// Keeps a sample that came at `now`.
+    /// Stores a sample received at `now`.
     pub fn take(&mut self, view: &mut ClusterView, now: Millis) {
         if self.samples.back().is_some_and(|last| last.at >= now) {
-            return; // that clock was set back, or two came at once
+            return; // The clock went backward, or two samples arrived at the same time.
         }
         let view = packed(view);
         self.bytes += view.len();
@@ -45,7 +48,7 @@ impl Past {
         }
     }
 
-    /// Every sample that has just become old goes, if there is another in its step.
+    /// Drops the sample that just left the full-resolution window if its step already has one.
     fn thin(&mut self, now: Millis) {
         let fine = self.samples.partition_point(|sample| sample.at + FINE_SPAN < now);
         if let [Some(before), Some(old)] = [2, 1].map(|back| fine.checked_sub(back))
@@ -59,13 +62,15 @@ impl Past {
         self.bytes -= self.samples.remove(place).map_or(0, |sample| sample.view.len());
     }
 
-    /// The moment of the last sample at or before `then`, else of the first.
+    /// Returns the time of the last sample at or before `then`, or of the first sample if there is
+    /// none.
     pub fn moment(&self, then: Millis) -> Option<Millis> {
         let place = self.samples.partition_point(|sample| sample.at <= then);
         self.samples.get(place.saturating_sub(1)).map(|sample| sample.at)
     }
 
-    /// The cluster as it was at a moment; what was learned of it since then is `now`'s.
+    /// Reconstructs the cluster state at `moment`. Histories, the log and the layout are copied
+    /// from the current state `now`.
     pub fn cluster(&self, moment: Millis, now: &Cluster) -> Option<Cluster> {
         let place = self.samples.partition_point(|sample| sample.at < moment);
         let view = |place: usize| {
@@ -73,7 +78,7 @@ impl Past {
             Some((ClusterView::decode(&sample.view[..]).ok()?, sample.at))
         };
         let (then, at) = view(place)?;
-        // Rates are differences: of one sample alone there are none.
+        // Rates are computed from differences, so the previous sample is needed too.
         let mut cluster = match place.checked_sub(1).and_then(view) {
             Some((before, before_at)) => {
                 let mut cluster = Cluster::new(before, before_at);
@@ -87,7 +92,8 @@ impl Past {
     }
 }
 
-/// As it came over the wire; what is left out meanwhile is put back.
+/// Encodes a sample. In large clusters, the liveness states are removed for encoding and then
+/// restored in `view`.
 fn packed(view: &mut ClusterView) -> Vec<u8> {
     if view.nodes.len() <= OPINIONS_NODES_MAX {
         return view.encode_to_vec();
@@ -108,7 +114,7 @@ fn packed(view: &mut ClusterView) -> Vec<u8> {
 }
 
 impl Cluster {
-    /// Adds to a moment of the past what only the present knows.
+    /// Copies the data that individual samples do not contain from the current state.
     fn remember(&mut self, now: &Self) {
         self.history.clone_from(&now.history);
         self.lags.clone_from(&now.lags);
@@ -152,7 +158,7 @@ mod tests {
         assert!(past.samples.len() < 480, "{}", past.samples.len());
         assert_eq!(past.bytes, past.samples.iter().map(|it| it.view.len()).sum::<usize>());
         assert_eq!(past.moment(3_900_500), Some(3_900_000));
-        assert_eq!(past.moment(0), past.samples.front().map(|it| it.at), "no further");
+        assert_eq!(past.moment(0), past.samples.front().map(|it| it.at), "the time is clamped to the oldest sample");
         for second in [3_900_u64, 3_000] {
             let moment = past.moment(second * 1_000).unwrap();
             let then = past.cluster(moment, &now).unwrap();

@@ -1,18 +1,19 @@
-//! Rates: differences between two reports of one node's counters.
+//! Request rates, computed from the difference between two reports of a node's counters.
 
 use super::Millis;
 use proto::histogram::{BUCKETS, dense, quantile};
 use proto::v1::{Histogram, NodeStats};
 use std::ops::{Add, Mul};
 
-/// Reports closer together than this are not compared: the difference would be mostly noise.
+/// Reports closer together than this are not compared, because the difference would be mostly
+/// noise.
 const APART_MIN: Millis = 200;
 
 /// Requests per second.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Rates {
     pub gets: f64,
-    /// Puts and deletes.
+    /// Puts and deletes per second.
     pub puts: f64,
     pub failures: f64,
     pub read_repairs: f64,
@@ -47,10 +48,10 @@ impl Mul<f64> for Rates {
     }
 }
 
-/// Requests counted by latency.
+/// A histogram of request latencies.
 pub(super) type Latency = Box<[u64; BUCKETS]>;
 
-/// What a node did between its last two reports.
+/// A node's request rates and latencies between its last two reports.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Load {
     pub rates: Rates,
@@ -59,28 +60,28 @@ pub struct Load {
 }
 
 impl Load {
-    /// Microseconds that 99% of its gets did not exceed.
+    /// Returns the p99 get latency in microseconds.
     pub fn get_p99(&self) -> Option<u64> {
         quantile(&self.gets, 0.99)
     }
 
-    /// Microseconds that a share `q` of its gets did not exceed.
+    /// Returns the `q` quantile of get latency in microseconds.
     pub fn get_quantile(&self, q: f64) -> Option<u64> {
         quantile(&self.gets, q)
     }
 
-    /// The same of its puts.
+    /// Returns the `q` quantile of put latency in microseconds.
     pub fn put_quantile(&self, q: f64) -> Option<u64> {
         quantile(&self.puts, q)
     }
 
-    /// Microseconds that 99% of its puts did not exceed.
+    /// Returns the p99 put latency in microseconds.
     pub fn put_p99(&self) -> Option<u64> {
         quantile(&self.puts, 0.99)
     }
 }
 
-/// One node's counters as last reported, to compare the next report with.
+/// A node's last reported counters, used as the baseline for the next report.
 #[derive(Clone, Debug)]
 pub(super) struct Track {
     base: NodeStats,
@@ -93,8 +94,8 @@ impl Track {
         Self { base: stats.clone(), base_at: at, load: None }
     }
 
-    /// Takes in a report made at `at`; true when it tells something new. After a restart, or when
-    /// more than `gap_max` went by, it is only the start for the next.
+    /// Processes a report made at `at` and returns whether it updated the load. After a restart or
+    /// a gap longer than `gap_max`, the report only becomes the new baseline.
     pub(super) fn report(&mut self, stats: &NodeStats, at: Millis, gap_max: Millis) -> bool {
         let passed = at.saturating_sub(self.base_at);
         if restarted(&self.base, stats) || passed > gap_max {
@@ -175,11 +176,11 @@ mod tests {
         let mut track = Track::new(&stats(1_000, 1), 1_000);
         track.report(&stats(1_100, 1), 2_000, 10_000);
         track.report(&stats(5_000, 2), 3_000, 10_000);
-        assert_eq!(gets(&track), None, "it started anew");
+        assert_eq!(gets(&track), None, "the node restarted");
         track.report(&stats(5_010, 2), 4_000, 10_000);
         assert_eq!(gets(&track), Some(10.0));
         track.report(&stats(3, 2), 5_000, 10_000);
-        assert_eq!(gets(&track), None, "a counter went down");
+        assert_eq!(gets(&track), None, "a counter decreased");
     }
 
     #[test]

@@ -1,14 +1,15 @@
-//! Who holds what by the layout, for keyspace "default": checked and counted once, when it comes.
+//! Replica placement for the keyspace "default". Each layout is validated and analyzed once, when
+//! it is received.
 
 use super::{Cluster, Uid};
 use proto::v1::LayoutView;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-/// More partitions than any cluster has: a layout that says so is damaged.
+/// Upper bound on the partition bits. A layout that exceeds it is considered corrupt.
 const BITS_MAX: u32 = 24;
 
-/// A member, in its slot of the table.
+/// A cluster member, which the partition table refers to by slot number.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
     pub uid: Uid,
@@ -16,25 +17,26 @@ pub struct Member {
     pub zone: String,
 }
 
-/// The table of partitions.
+/// The partition table of the keyspace "default".
 #[derive(Clone, Debug)]
 pub struct Ring {
-    /// Of the layout.
+    /// The layout ID.
     pub id: Vec<u8>,
     pub depth: u64,
     pub members: Vec<Member>,
-    /// Copies of each partition.
+    /// The replication factor.
     pub n: usize,
-    /// Zones that the copies of a partition should touch.
+    /// Number of zones that each partition's replicas should span.
     pub zones_wanted: usize,
-    /// Partitions that touch fewer.
+    /// Number of partitions whose replicas span too few zones.
     pub narrow: usize,
     bits: u32,
     slots: Vec<usize>,
 }
 
 impl Ring {
-    /// `None` if the layout has no keyspace "default" yet, or contradicts itself.
+    /// Builds the ring from a layout. Returns `None` if the layout is inconsistent or has no
+    /// keyspace "default" yet.
     pub fn of(view: &LayoutView) -> Option<Self> {
         let keyspace = view.keyspaces.iter().find(|keyspace| keyspace.name == "default")?;
         let table = view.tables.iter().find(|table| table.n == keyspace.n)?;
@@ -70,7 +72,7 @@ impl Ring {
         1 << self.bits
     }
 
-    /// Slots of a partition's replicas, in order.
+    /// Returns the member slots of a partition's replicas, in preference order.
     pub fn row(&self, partition: usize) -> &[usize] {
         &self.slots[partition * self.n..(partition + 1) * self.n]
     }
@@ -79,13 +81,15 @@ impl Ring {
         self.members.iter().position(|member| member.uid == uid)
     }
 
-    /// Which copy, from 0 on, the member in `slot` has of each partition; `None`: it has none.
+    /// Returns the zero-based position of the member in `slot` in each partition's preference list,
+    /// or `None` for partitions that it does not replicate.
     pub fn orders(&self, slot: usize) -> Vec<Option<usize>> {
         let rows = self.slots.chunks(self.n);
         rows.map(|row| row.iter().position(|holder| *holder == slot)).collect()
     }
 
-    /// With whom the member in `slot` shares how many partitions, the most first.
+    /// Returns the other members that share partitions with the member in `slot`, each with the
+    /// number of shared partitions, in descending order.
     pub fn shared_with(&self, slot: usize) -> Vec<(&str, usize)> {
         let mut count = vec![0; self.members.len()];
         for row in self.slots.chunks(self.n).filter(|row| row.contains(&slot)) {
@@ -98,7 +102,8 @@ impl Ring {
         shared
     }
 
-    /// First digits of a partition's first and last token: as many as tell it from the next.
+    /// Returns the leading hex digits of a partition's first and last token, with enough digits to
+    /// distinguish adjacent partitions.
     pub fn range(&self, partition: usize) -> (String, String) {
         let digits = self.bits.div_ceil(4).max(4) as usize;
         let shift = 4 * digits as u32 - self.bits;
@@ -120,17 +125,17 @@ impl Ring {
 }
 
 impl Cluster {
-    /// Takes in the layout. One that cannot be read changes nothing: the next is asked for.
+    /// Stores the layout. An invalid layout is ignored, so the layout is requested again.
     pub fn take_layout(&mut self, view: &LayoutView) {
         self.details.ring = Ring::of(view).or(self.details.ring.take());
     }
 
-    /// Who holds what, as last told; the cluster may have another layout by now.
+    /// Returns the last fetched ring, which may be outdated.
     pub fn ring(&self) -> Option<&Ring> {
         self.details.ring.as_ref()
     }
 
-    /// The layout that is known is not the one of the last sample.
+    /// Returns whether the stored layout differs from the one named in the latest sample.
     pub fn ring_is_old(&self) -> bool {
         let id = self.view.layout.as_ref().map(|layout| &layout.id[..]);
         self.ring().map(|ring| &ring.id[..]) != id
@@ -165,14 +170,14 @@ mod tests {
         assert_eq!(ring.orders(2), [Some(1), Some(0), Some(1), None]);
         assert_eq!(ring.shared_with(2), [("n1", 1), ("n2", 1), ("n4", 1)]);
         assert_eq!(ring.range(1), ("4000".into(), "7fff".into()));
-        assert_eq!((ring.zones_wanted, ring.narrow), (2, 2), "both in b, and both in a");
+        assert_eq!((ring.zones_wanted, ring.narrow), (2, 2), "one partition is only in zone b, and one only in zone a");
     }
 
     #[test]
     fn a_layout_that_contradicts_itself_is_not_shown() {
         let zones = ["a", "b", "c", "d"];
         assert!(Ring::of(&view(zones, 1, &[0, 1])).is_none(), "too few slots");
-        assert!(Ring::of(&view(zones, 1, &[0, 1, 0, 1, 0, 1, 0, 4])).is_none(), "nobody there");
+        assert!(Ring::of(&view(zones, 1, &[0, 1, 0, 1, 0, 1, 0, 4])).is_none(), "slot 4 has no member");
         let many = LayoutView { partition_bits: 40, ..view(zones, 1, &[]) };
         assert!(Ring::of(&many).is_none());
         assert!(Ring::of(&LayoutView::default()).is_none());

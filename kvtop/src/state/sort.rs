@@ -1,9 +1,9 @@
-//! By what nodes are sorted, when the operator says so.
+//! The columns that nodes can be sorted and filtered by.
 
 use super::{Millis, Node};
 use std::cmp::Ordering;
 
-/// An order of nodes. Each is that of a column, and goes by its head.
+/// A sortable column of the node table, identified by its header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sort {
     Name,
@@ -23,7 +23,7 @@ pub enum Sort {
 }
 
 impl Sort {
-    /// In the order in which `s` goes through them.
+    /// All sort columns, in the order that the `s` key cycles through them.
     pub const ALL: [Self; 14] = [
         Self::Name,
         Self::Zone,
@@ -41,7 +41,7 @@ impl Sort {
         Self::Keys,
     ];
 
-    /// Head of its column.
+    /// Returns the column header.
     pub fn head(self) -> &'static str {
         match self {
             Self::Name => "node",
@@ -61,16 +61,16 @@ impl Sort {
         }
     }
 
-    /// The one whose column has this head.
+    /// Returns the sort column with the given header, if any.
     pub fn of_head(head: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|sort| sort.head() == head.trim())
     }
 
-    /// Whether `a` comes before `b`: names from a on, numbers from the greatest on, and what is not
-    /// known after all that is.
+    /// Compares two nodes by this column. Text sorts ascending, numbers sort descending, and
+    /// unknown numbers come last.
     pub fn compare(self, a: &Node, b: &Node, now: Millis) -> Ordering {
         match self {
-            Self::Name => Ordering::Equal, // names decide between equals
+            Self::Name => Ordering::Equal, // The caller breaks ties by name.
             Self::Zone => a.seen.zone.cmp(&b.seen.zone),
             Self::Lag => b.lag().badness(now).cmp(&a.lag().badness(now)),
             _ => {
@@ -101,19 +101,19 @@ impl Sort {
 }
 
 impl Node {
-    /// Some requests fail that it coordinates.
+    /// Returns whether any requests coordinated by this node are failing.
     pub fn is_failing(&self) -> bool {
         self.load.as_ref().is_some_and(|load| load.rates.failures > 0.0)
     }
 
-    /// What a filter reads of it.
+    /// Returns the text that filters are matched against.
     pub fn haystack(&self) -> String {
         let seen = &self.seen;
         let state = match self.state() {
             proto::v1::NodeState::Up => "up",
             proto::v1::NodeState::Down => "down",
             proto::v1::NodeState::Suspect => "suspect",
-            _ => "unheard",
+            _ => "unknown",
         };
         let membership = match self.membership() {
             proto::v1::Membership::Joining => " joining",
@@ -124,7 +124,8 @@ impl Node {
         format!("node:{name} zone:{zone} state:{state}{membership} addr:{address} kvd:{version}")
     }
 
-    /// A number that a filter may compare, in seconds, percent or as it is.
+    /// Returns a numeric field for filter comparisons. Durations are in seconds and ratios are in
+    /// percent.
     pub fn number(&self, name: &str, now: Millis) -> Option<f64> {
         match name {
             "lag" => self.lag().age(now).map(|age| age as f64 / 1000.0),
@@ -135,7 +136,7 @@ impl Node {
             "get" => Sort::Gets.value(self, now),
             "put" => Sort::Puts.value(self, now),
             "fail" => Sort::Failures.value(self, now),
-            // In seconds, as every time.
+            // Like all durations, latencies are compared in seconds.
             "p99get" => Sort::GetP99.value(self, now).map(|micros| micros / 1e6),
             "p99put" => Sort::PutP99.value(self, now).map(|micros| micros / 1e6),
             "rtt" => Sort::RoundTrip.value(self, now).map(|micros| micros / 1e6),
@@ -153,7 +154,7 @@ mod tests {
         for sort in Sort::ALL {
             assert_eq!(Sort::of_head(sort.head()), Some(sort));
         }
-        assert_eq!(Sort::of_head("disk  "), Some(Sort::Disk), "heads may be padded");
+        assert_eq!(Sort::of_head("disk  "), Some(Sort::Disk), "headers may be padded");
         assert_eq!(Sort::of_head("state"), None);
     }
 }

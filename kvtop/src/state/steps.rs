@@ -1,27 +1,27 @@
-//! What was measured in the last half hour: each sample for a while, then steps of several.
+//! A 30-minute timeline that keeps recent samples at full resolution and downsamples older ones.
 
 use super::Millis;
 use std::collections::VecDeque;
 
-/// How far it reaches back.
+/// The time span of the history.
 pub const HISTORY_SPAN: Millis = 30 * 60_000;
 
-/// One step.
+/// The resolution of downsampled data.
 const STEP: Millis = 10_000;
 
-/// Stretches kept of each kind. The oldest goes when it is full: samples may come four times a
-/// second.
+/// Maximum number of intervals at each resolution. The limit is needed because samples can arrive
+/// four times per second. The oldest interval is evicted first.
 pub(super) const STRETCHES_MAX: usize = 1_300;
 
-/// Something that was measured over some time.
+/// A measurement that covers a time interval.
 pub(super) trait Stretch {
     fn from(&self) -> Millis;
     fn to(&self) -> Millis;
-    /// Takes in the one that follows.
+    /// Merges the immediately following interval into this one.
     fn join(&mut self, next: &Self);
 }
 
-/// In order of time; where none lies, nothing is known.
+/// Intervals in chronological order. Times not covered by an interval have no data.
 #[derive(Clone, Debug)]
 pub(super) struct Steps<S> {
     fine_span: Millis,
@@ -30,7 +30,7 @@ pub(super) struct Steps<S> {
 }
 
 impl<S: Stretch> Steps<S> {
-    /// Keeps every sample for `fine_span`.
+    /// Creates a timeline that keeps samples at full resolution for `fine_span`.
     pub(super) fn new(fine_span: Millis) -> Self {
         Self { fine_span, coarse: VecDeque::new(), fine: VecDeque::new() }
     }
@@ -61,21 +61,21 @@ impl<S: Stretch> Steps<S> {
         self.coarse.iter().chain(&self.fine)
     }
 
-    /// Those that lie in a time, or reach into it; the newest first.
+    /// Returns the intervals that overlap the range from `from` to `to`, newest first.
     pub(super) fn within(&self, from: Millis, to: Millis) -> impl Iterator<Item = &S> {
         let newest_first = self.iter().rev();
         newest_first.skip_while(move |it| it.from() >= to).take_while(move |it| it.to() > from)
     }
 }
 
-/// The time that charts show.
+/// The time window that charts display.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Window {
     pub end: Millis,
     pub span: Millis,
 }
 
-/// Some time, cut into equal slices.
+/// A time window divided into equal slices.
 #[derive(Clone, Copy, Debug)]
 pub struct Slices {
     pub end: Millis,
@@ -84,7 +84,7 @@ pub struct Slices {
 }
 
 impl Slices {
-    /// Beginning and end of each, the oldest first.
+    /// Returns the start and end of each slice, oldest first.
     pub(super) fn edges(self) -> impl Iterator<Item = (Millis, Millis)> {
         let edge = move |column: usize| {
             let back = u128::from(self.span) * (self.columns - column) as u128;

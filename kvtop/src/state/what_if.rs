@@ -1,18 +1,18 @@
-//! What other values of R, W and the mode would mean for a keyspace, as nodes are now.
+//! The effects of alternative R, W and mode settings on a keyspace, given the current node states.
 
 use super::{Cluster, Millis};
 use proto::v1::{Mode, QuorumMeaning};
 
-/// The values in force, and those that are worth a look beside them.
+/// The effects of a keyspace's current quorum settings and of the suggested alternatives.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Meanings {
     pub keyspace: String,
-    /// What is in force comes first.
+    /// The evaluated settings, starting with the current ones.
     pub all: Vec<QuorumMeaning>,
 }
 
-/// R, W and mode to compare with what is in force: majorities, the quickest, and each of the two that
-/// make one side cheap; then the other mode.
+/// Returns the R, W and mode settings to compare with the current ones: majority quorums, R=1 with
+/// W=N, R=N with W=1, R=W=1, and the current quorums in the other mode.
 pub fn alternatives(now: &QuorumMeaning) -> Vec<(u32, u32, Mode)> {
     let (n, majority) = (now.n.max(1), now.n / 2 + 1);
     let other = if now.mode() == Mode::Strict { Mode::Sloppy } else { Mode::Strict };
@@ -32,7 +32,7 @@ pub fn alternatives(now: &QuorumMeaning) -> Vec<(u32, u32, Mode)> {
     found.split_off(1)
 }
 
-/// A mode as people know it.
+/// Returns the user-facing name of a mode.
 pub fn mode_word(mode: Mode) -> &'static str {
     match mode {
         Mode::Strict => "strict",
@@ -42,12 +42,13 @@ pub fn mode_word(mode: Mode) -> &'static str {
 }
 
 impl Cluster {
-    /// Takes in what was told of a keyspace.
+    /// Stores the evaluated quorum settings of a keyspace.
     pub fn take_meanings(&mut self, meanings: Meanings, now: Millis) {
         self.details.meanings = Some((meanings, now));
     }
 
-    /// What values of `keyspace` mean, those in force first, unless it was not told lately.
+    /// Returns the evaluated quorum settings of `keyspace`, current settings first, unless the data
+    /// is missing or stale.
     pub fn meanings(&self, keyspace: &str, now: Millis) -> Option<&[QuorumMeaning]> {
         let told = super::details::fresh(self.details.meanings.as_ref(), now)?;
         (told.keyspace == keyspace).then_some(&told.all)

@@ -1,4 +1,4 @@
-//! What a frame is drawn on: its cells, and what a click on them means.
+//! The drawing surface: a cell buffer together with its clickable regions.
 
 use crate::event::Target;
 use crate::state::Uid;
@@ -6,7 +6,7 @@ use ratatui_core::buffer::Buffer;
 use ratatui_core::layout::{Position, Rect};
 use std::ops::{Deref, DerefMut};
 
-/// The cells of a frame, used as the [`Buffer`] they are, and its spots.
+/// A frame's [`Buffer`] together with its clickable regions.
 pub(super) struct Canvas<'a> {
     buf: &'a mut Buffer,
     spots: Spots,
@@ -17,7 +17,7 @@ impl<'a> Canvas<'a> {
         Self { buf, spots: Spots::default() }
     }
 
-    /// A click into `area` asks for `target`, unless a later spot lies over it.
+    /// Registers `area` as a clickable region. Where regions overlap, the later one wins.
     pub(super) fn spot(&mut self, area: Rect, target: Target) {
         let area = area.intersection(self.buf.area);
         if !area.is_empty() {
@@ -25,8 +25,7 @@ impl<'a> Canvas<'a> {
         }
     }
 
-    /// Empties `area`, to draw something else over it; then nothing that was drawn before can be
-    /// clicked, also beside it.
+    /// Clears `area` for an overlay and removes all clickable regions, including those outside it.
     pub(super) fn cover(&mut self, area: Rect) {
         self.spots.0.clear();
         let area = area.intersection(self.buf.area);
@@ -35,7 +34,7 @@ impl<'a> Canvas<'a> {
         }
     }
 
-    /// The nodes that can be clicked within `area`, and where.
+    /// Returns the clickable node regions that lie within `area`.
     pub(super) fn nodes_in(&self, area: Rect) -> Vec<(Rect, Uid)> {
         let here = self.spots.0.iter().filter(|(spot, _)| area.union(*spot) == area);
         here.filter_map(|(spot, target)| match target {
@@ -64,18 +63,18 @@ impl DerefMut for Canvas<'_> {
     }
 }
 
-/// Where a click on a frame means something.
+/// The clickable regions of a frame.
 #[derive(Clone, Debug, Default)]
 pub struct Spots(Vec<(Rect, Target)>);
 
 impl Spots {
-    /// What a click there asks for.
+    /// Returns the click target at the given position, if any.
     pub fn at(&self, column: u16, row: u16) -> Option<&Target> {
         let here = Position { x: column, y: row };
         self.0.iter().rev().find(|(area, _)| area.contains(here)).map(|(_, target)| target)
     }
 
-    /// Every target, and where it is.
+    /// Returns all regions with their targets.
     pub fn all(&self) -> impl Iterator<Item = &(Rect, Target)> {
         self.0.iter()
     }

@@ -20,7 +20,7 @@ pub use canvas::Spots;
 pub use screens::moves::op_word;
 pub use widgets::health_summary::word;
 
-/// Draws the dashboard into `area`, and tells where a click on it means something.
+/// Draws the dashboard into `area` and returns its clickable regions.
 pub fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Buffer) -> Spots {
     let area = area.intersection(buf.area);
     if area.is_empty() {
@@ -59,17 +59,17 @@ pub fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Buffer) -> Spots {
     spots
 }
 
-/// The filter while it is typed, and what can be.
+/// Draws the filter being typed, with example terms if they fit.
 fn prompt(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let text = format!(" /{}_", app.filter.text());
-    let keys = "zone:a  state!=up  lag>10s  disk>70   Enter keep  Esc drop ";
+    let keys = "zone:a  state!=up  lag>10s  disk>70   Enter apply  Esc clear ";
     let room = usize::from(area.width).saturating_sub(text::width(&text));
     let gap = room.saturating_sub(text::width(keys));
     let keys = if gap > 1 { " ".repeat(gap) + keys } else { String::new() };
     last_line(&(text + &keys), theme, area, buf);
 }
 
-/// Over whatever the last line has.
+/// Draws `text` over the bottom line of the screen.
 fn last_line(text: &str, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let line = Rect { y: area.bottom() - 1, height: 1, ..area };
     let gap = usize::from(area.width).saturating_sub(text::width(text));

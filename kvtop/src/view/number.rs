@@ -6,15 +6,15 @@ use proto::format::size_progress_compact;
 
 pub use proto::format::{clock, count, latency, rate, size_compact as bytes};
 
-/// What is not known. Never 0.
+/// The placeholder for an unknown value. Unknown values are never shown as 0.
 pub const UNKNOWN: &str = "?";
 
-/// A rate with its unit, `?` when unknown.
+/// Formats a rate per second, or `?` if it is unknown.
 pub fn rate_per_s(per_second: Option<f64>) -> String {
     per_second.map_or_else(|| UNKNOWN.into(), |r| format!("{}/s", rate(r)))
 }
 
-/// Progress in bytes: `57.1/91.6GiB`. A total of 0 is unknown.
+/// Formats progress in bytes, such as `57.1/91.6GiB`. A total of 0 is shown as unknown.
 pub fn bytes_of(part: u64, whole: u64) -> String {
     match whole {
         0 => format!("{}/{UNKNOWN}", bytes(part)),
@@ -22,13 +22,14 @@ pub fn bytes_of(part: u64, whole: u64) -> String {
     }
 }
 
-/// A ratio: `8.3%`, `100%`.
+/// Formats a ratio as a percentage, such as `8.3%` or `100%`.
 pub fn percent(ratio: f64) -> String {
     let percent = ratio * 100.0;
     if percent.abs() < 99.95 { proto::format::percent(ratio) } else { format!("{percent:.0}%") }
 }
 
-/// One of so many shares, with as many decimals as it takes to tell them apart; without its sign.
+/// Formats a share as a percentage without the `%` sign. Uses enough decimals to distinguish shares
+/// in a cluster of `of` nodes.
 pub fn share(ratio: f64, of: usize) -> String {
     let decimals = match of {
         ..50 => 1,
@@ -38,7 +39,7 @@ pub fn share(ratio: f64, of: usize) -> String {
     format!("{:.decimals$}", ratio * 100.0)
 }
 
-/// A ratio without decimals and with its sign: `+12%`, `0%`.
+/// Formats a ratio as a signed whole percentage, such as `+12%` or `0%`.
 pub fn deviation(ratio: f64) -> String {
     match (ratio * 100.0).round() as i64 {
         0 => "0%".into(),
@@ -47,17 +48,17 @@ pub fn deviation(ratio: f64) -> String {
     }
 }
 
-/// A duration in at most two units: `12s`, `3m12s`.
+/// Formats a duration with at most two units, such as `12s` or `3m12s`.
 pub fn duration(millis: Millis) -> String {
     format_seconds(millis / 1000)
 }
 
-/// A duration in one unit: `12s`, `3m`.
+/// Formats a duration with one unit, such as `12s` or `3m`.
 pub fn duration_short(millis: Millis) -> String {
     format_coarse(millis / 1000)
 }
 
-/// An interval: `0.25s`, `1s`.
+/// Formats a sampling interval in seconds, such as `0.25s` or `1s`.
 pub fn interval(millis: Millis) -> String {
     format!("{}s", millis as f64 / 1000.0)
 }

@@ -1,11 +1,11 @@
-//! Text and where it goes: written, measured, cut, wrapped, faded.
+//! Text helpers for drawing, measuring, truncating, wrapping and dimming.
 
 use super::canvas::Canvas;
 use ratatui_core::layout::Rect;
 use ratatui_core::style::{Modifier, Style};
 use unicode_width::UnicodeWidthStr;
 
-/// Writes `text` at `x`, `y`, as much of it as lies in `area`; returns where it ends.
+/// Writes `text` at (`x`, `y`), clipped to `area`, and returns the column after the text.
 pub(super) fn put(
     buf: &mut Canvas<'_>,
     area: Rect,
@@ -21,12 +21,12 @@ pub(super) fn put(
     buf.set_stringn(x, y, text, usize::from(area.right() - x), style).0
 }
 
-/// Columns `text` takes.
+/// Returns the display width of `text` in columns.
 pub(super) fn width(text: &str) -> usize {
     text.width()
 }
 
-/// `text` cut to `room` columns, with `…` where it was cut. Not for numbers.
+/// Truncates `text` to `room` columns, ending it with `…` if it was cut. Do not use it for numbers.
 pub(super) fn shorten(text: &str, room: usize) -> String {
     if width(text) <= room {
         return text.to_owned();
@@ -42,10 +42,10 @@ pub(super) fn shorten(text: &str, room: usize) -> String {
     if room > 0 { cut + "…" } else { cut }
 }
 
-/// `text` broken into at most `lines` lines of `room` columns, between words where it can be.
+/// Wraps `text` at word boundaries into at most `lines` lines of `room` columns.
 pub(super) fn wrap(text: &str, room: usize, lines: usize) -> Vec<String> {
     let mut wrapped: Vec<String> = Vec::new();
-    // Two spaces stay two: they set a word apart.
+    // Preserve double spaces, which separate fields.
     let mut words = text.trim().split(' ').peekable();
     if text.trim().is_empty() {
         return wrapped;
@@ -67,13 +67,13 @@ pub(super) fn wrap(text: &str, room: usize, lines: usize) -> Vec<String> {
     wrapped
 }
 
-/// Marks all of `area` as no longer true.
+/// Dims `area` to mark its contents as stale.
 pub(super) fn fade(area: Rect, buf: &mut Canvas<'_>) {
     let area = area.intersection(buf.area);
     buf.set_style(area, Style::new().add_modifier(Modifier::DIM));
 }
 
-/// What is left of `area` without its first lines.
+/// Returns `area` without its first `lines` lines.
 pub(super) fn below(area: Rect, lines: u16) -> Rect {
     let lines = lines.min(area.height);
     Rect { y: area.y + lines, height: area.height - lines, ..area }

@@ -1,47 +1,49 @@
-//! Signs, and colours that only add to them.
+//! Status symbols and colors. Color only reinforces what the symbols already show.
 
 use crate::state::Level;
 use ratatui_core::buffer::Buffer;
 use ratatui_core::style::{Color, Modifier, Style};
 
-/// Colours a terminal can show.
+/// The color capability of a terminal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Palette {
-    /// None at all: no cell has a foreground or background. Filtering colours out later would not
-    /// do: with `NO_COLOR` crossterm writes a bare reset, which takes the modifiers with it.
+    /// No color: cells have neither a foreground nor a background. Filtering colors out afterward
+    /// would not work, because with `NO_COLOR` crossterm emits a full reset that also clears text
+    /// attributes.
     Mono,
     Ansi16,
     Indexed,
     Rgb,
 }
 
-/// What colours stand on.
+/// The terminal's background color.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Background {
-    /// Colours are such as can be read on either.
+    /// The background is unknown, so colors must be readable on both dark and light.
     Unknown,
     Dark,
     Light,
 }
 
-/// How things look.
+/// The colors and character set used for drawing.
 #[derive(Clone, Copy, Debug)]
 pub struct Theme {
     pub palette: Palette,
     pub background: Background,
-    /// Nothing but ASCII on screen.
+    /// Whether to draw only ASCII characters.
     pub ascii: bool,
 }
 
-/// One colour for each palette that has any.
+/// A color in its 16-color, 256-color and RGB variants.
 type Colors = [Color; 3];
 
 impl Theme {
-    /// No colour, all signs.
+    /// The monochrome theme with Unicode symbols.
     pub const MONO: Self =
         Self { palette: Palette::Mono, background: Background::Unknown, ascii: false };
 
-    /// Orange and vermillion of Okabe and Ito, which nobody confuses; what is well has no colour.
+    /// Returns the style for a severity. Uses orange and vermilion from the colorblind-safe
+    /// Okabe-Ito palette. Healthy and unknown states have no color.
     pub fn level(&self, level: Level) -> Style {
         match level {
             Level::Ok | Level::Unknown => Style::new(),
@@ -58,7 +60,7 @@ impl Theme {
         }
     }
 
-    /// Sky blue, for what is about kvtop itself, and for charts.
+    /// Returns the sky blue style used for charts and for messages about kvtop itself.
     pub fn note(&self) -> Style {
         self.of(
             [Color::Cyan, Color::Indexed(74), Color::Rgb(86, 180, 233)],
@@ -67,27 +69,28 @@ impl Theme {
         )
     }
 
-    /// A chart, and what in it is less important; of what is not well in the colour of that.
+    /// Returns the style of a chart, dimmed unless `bright` is set. Warning and critical charts use
+    /// the color of their severity.
     pub fn chart(&self, level: Level, bright: bool) -> Style {
         let style = if level > Level::Unknown { self.level(level) } else { self.note() };
         let style = style.remove_modifier(Modifier::BOLD);
         if bright { style } else { style.add_modifier(Modifier::DIM) }
     }
 
-    /// Whether there are colours enough to tell nodes apart by them.
+    /// Returns whether the palette has enough colors to distinguish nodes.
     pub fn has_hues(&self) -> bool {
         matches!(self.palette, Palette::Indexed | Palette::Rgb) && !self.ascii
     }
 
-    /// Colour of node number `at` of `all`, with so much of it as `strength` says and the rest
-    /// background. Warnings and charts have hues of their own.
+    /// Returns the color of node number `at` out of `all`, blended with the background according to
+    /// `strength`. Avoids the hues used for warnings and charts.
     pub fn hue(&self, at: usize, all: usize, strength: f64) -> Color {
-        // Neighbours in the list are far apart: in steps of about two fifths of the way.
+        // Step by about 2/5 of the hue range so that adjacent nodes get distinct colors.
         let all = all.max(1);
         let step = (2 * all / 5).max(1);
         let step = (step..).find(|step| gcd(*step, all) == 1).unwrap_or(1);
         let part = (at * step % all) as f64 / all as f64;
-        // From lime to teal, and from blue to pink.
+        // Use the hues from lime to teal and from blue to pink.
         let degrees = part * 200.0;
         let degrees = if degrees < 95.0 { 75.0 + degrees } else { 130.0 + degrees };
         let lightness = match (self.background, at % 2) {
@@ -99,13 +102,13 @@ impl Theme {
         self.exact(mix(hsl(degrees, 0.50, lightness), self.ground(), 1.0 - strength))
     }
 
-    /// The colour of what is critical, so much of it.
+    /// Returns the critical color, blended with the background according to `strength`.
     pub fn alarm(&self, strength: f64) -> Color {
         let full = if self.background == Background::Light { [190, 50, 30] } else { [235, 95, 70] };
         self.exact(mix(full, self.ground(), 1.0 - strength))
     }
 
-    /// The colour of what is on its way.
+    /// Returns the color of replicas that are being transferred.
     pub fn moving(&self) -> Color {
         let light = self.background == Background::Light;
         self.exact(if light { [30, 100, 160] } else { [160, 220, 255] })
@@ -119,13 +122,13 @@ impl Theme {
         }
     }
 
-    /// The colour itself, or the nearest there is.
+    /// Converts an RGB value to the nearest color in the palette.
     fn exact(&self, rgb: [u8; 3]) -> Color {
         let [r, g, b] = rgb;
         if self.palette == Palette::Rgb {
             return Color::Rgb(r, g, b);
         }
-        // The cube of 6 x 6 x 6 colours has its levels at 0, 95, 135, 175, 215 and 255.
+        // The 6x6x6 color cube has its levels at 0, 95, 135, 175, 215 and 255.
         let step = |value: u8| match value {
             0..48 => 0,
             48..115 => 1,
@@ -134,22 +137,23 @@ impl Theme {
         Color::Indexed(16 + 36 * step(r) + 6 * step(g) + step(b))
     }
 
-    /// Labels, lines, and what is less important.
+    /// Returns the style for labels, borders and secondary text.
     pub fn dim(&self) -> Style {
         Style::new().add_modifier(Modifier::DIM)
     }
 
-    /// Titles: also where a dim line was before.
+    /// Returns the style for titles. It clears dimming, because titles are drawn over dim borders.
     pub fn bold(&self) -> Style {
         Style::new().add_modifier(Modifier::BOLD).remove_modifier(Modifier::DIM)
     }
 
-    /// The selected row, and banners.
+    /// Returns the style for the selected row and for banners.
     pub fn reversed(&self) -> Style {
         Style::new().add_modifier(Modifier::REVERSED)
     }
 
-    /// Last step of every frame: what an ASCII terminal cannot show is replaced, whoever drew it.
+    /// Replaces all non-ASCII characters if the theme is ASCII-only. Runs last in every frame, so
+    /// it covers all widgets.
     pub fn finish(&self, buf: &mut Buffer) {
         if !self.ascii {
             return;
@@ -177,7 +181,7 @@ impl Theme {
     }
 }
 
-/// `part` of `b` in `a`.
+/// Blends two colors, where `part` is the fraction of `b`.
 fn mix(a: [u8; 3], b: [u8; 3], part: f64) -> [u8; 3] {
     let one = |at: usize| f64::from(a[at]) + (f64::from(b[at]) - f64::from(a[at])) * part;
     [one(0) as u8, one(1) as u8, one(2) as u8]
@@ -197,7 +201,7 @@ fn gcd(a: usize, b: usize) -> usize {
     if b == 0 { a } else { gcd(b, a % b) }
 }
 
-/// The sign of a level.
+/// Returns the symbol for a severity.
 pub fn sign(level: Level) -> &'static str {
     match level {
         Level::Ok => "·",
@@ -207,10 +211,10 @@ pub fn sign(level: Level) -> &'static str {
     }
 }
 
-/// The sign of what is on its way to another node.
+/// The symbol for a transfer or membership change in progress.
 pub const MOVING: &str = "»";
 
-/// Heights of a sparkline, from nothing to the most.
+/// The sparkline bars, from lowest to highest.
 pub const SPARKS: [&str; 8] = ["▁", "▂", "▃", "▄", "▅", "▆", "▇", "█"];
 
 fn ascii(symbol: &str) -> char {

@@ -1,4 +1,4 @@
-//! Changes of the cluster: what there is to choose, the plan, and the question.
+//! Tests of the admin dialog: the menu, the plan and the confirmation.
 
 use crate::fixture::{Scene, draw, followed_closely, plan, text};
 use crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
@@ -6,7 +6,7 @@ use kvtop::app::{App, Effect, Rights, Step};
 use kvtop::change::{AdminAction, Answer, Request};
 use kvtop::event::{Event, Target};
 use kvtop::view::theme::Theme;
-use proto::v1::change::Change as Wanted;
+use proto::v1::change::Change as ChangeKind;
 
 fn administered(scene: &Scene, protected: Option<&str>) -> App {
     let mut app = followed_closely(scene, 5);
@@ -15,7 +15,7 @@ fn administered(scene: &Scene, protected: Option<&str>) -> App {
     app
 }
 
-/// Types keys, and returns what the last of them has the caller do.
+/// Types keys and returns the effect of the last one.
 fn types(app: &mut App, keys: &str) -> Effect {
     let mut effect = Effect::None;
     for c in keys.chars() {
@@ -35,7 +35,7 @@ fn frame(app: &App) -> String {
     text(&draw(app, &Theme::MONO, 120, 40))
 }
 
-/// Selects n7, chooses the change that `words` name, and returns what is asked.
+/// Selects n7, chooses the action whose label contains `label`, and returns the resulting request.
 fn choose(app: &mut App, words: &str) -> (u64, Request) {
     types(app, "4/n7\nga");
     go_to(app, words);
@@ -48,7 +48,7 @@ fn choose(app: &mut App, words: &str) -> (u64, Request) {
 fn go_to(app: &mut App, words: &str) {
     let Some(Step::Choose { choices, .. }) = app.dialog.as_ref().map(|dialog| dialog.step.clone())
     else {
-        panic!("nothing to choose: {}", frame(app));
+        panic!("the action menu is not open: {}", frame(app));
     };
     let place = choices.iter().position(|it| it.words.contains(words)).expect(words);
     types(app, &"j".repeat(place));
@@ -65,14 +65,14 @@ fn without_admin_no_key_changes_anything() {
     assert_eq!(types(&mut app, "4ja"), Effect::None);
     assert!(app.dialog.is_none());
     let frame = frame(&app);
-    assert!(frame.contains("kvtop --admin") && frame.contains(" RO "), "{frame}");
+    assert!(frame.contains("restart it with --admin") && frame.contains(" RO "), "{frame}");
 }
 
 #[test]
 fn a_change_is_planned_shown_and_made_only_when_it_is_confirmed() {
     let mut app = administered(&Scene::new(12, &[]), None);
     assert!(frame(&app).contains(" ADMIN "));
-    let (number, request) = choose(&mut app, "remove it");
+    let (number, request) = choose(&mut app, "remove after");
     planned(&mut app, number, request.clone(), 118);
     let shown = frame(&app);
     for words in [
@@ -86,26 +86,26 @@ fn a_change_is_planned_shown_and_made_only_when_it_is_confirmed() {
     ] {
         assert!(shown.contains(words), "{words}: {shown}");
     }
-    // Enter alone is Cancel.
+    // Enter without moving the focus activates Cancel.
     assert_eq!(types(&mut app, "\n"), Effect::None);
     assert!(app.dialog.is_none());
 
-    let (number, request) = choose(&mut app, "remove it");
+    let (number, request) = choose(&mut app, "remove after");
     planned(&mut app, number, request, 118);
     let Effect::Ask(number, Request::Apply(accepted)) = types(&mut app, "\t\n") else {
         panic!("{}", frame(&app));
     };
     assert_eq!(accepted.base.as_ref().map(|base| base.depth), Some(118));
-    // Another change came first: it is asked again, and Cancel has the focus again.
-    let wanted = accepted.changes[0].change.clone().expect("a change");
+    // If another change was applied first, confirmation is required again and Cancel has the focus.
+    let wanted = accepted.changes[0].change.clone().expect("the plan contains a change");
     app.update(Event::Answer(number, Answer::Stale(Box::new(plan(wanted, 119)))), app.now);
     let shown = frame(&app);
-    assert!(shown.contains("has changed meanwhile") && shown.contains(">Cancel"), "{shown}");
+    assert!(shown.contains("review the updated plan") && shown.contains(">Cancel"), "{shown}");
     let Effect::Ask(number, Request::Apply(_)) = types(&mut app, "\t\n") else {
         panic!("{}", frame(&app));
     };
-    app.update(Event::Answer(number, Answer::Done("op-1 has begun".into())), app.now);
-    assert!(frame(&app).contains("op-1 has begun"));
+    app.update(Event::Answer(number, Answer::Done("op-1 started".into())), app.now);
+    assert!(frame(&app).contains("op-1 started"));
     types(&mut app, "\n");
     assert!(app.dialog.is_none());
 }
@@ -114,14 +114,14 @@ fn a_change_is_planned_shown_and_made_only_when_it_is_confirmed() {
 fn who_loses_data_or_changes_a_protected_profile_types_its_name() {
     for (protected, name) in [(None, "n7"), (Some("prod"), "prod n7")] {
         let mut app = administered(&Scene::new(12, &[7]), protected);
-        let (number, request) = choose(&mut app, "remove it: it does not come back");
+        let (number, request) = choose(&mut app, "remove (permanently dead)");
         planned(&mut app, number, request, 118);
         let shown = frame(&app);
-        assert!(shown.contains("✖ lost with n7 in logs: 2 partitions of which no live copy"));
+        assert!(shown.contains("✖ data lost with n7 in logs: 2 partitions with no live copy"));
         assert!(shown.contains(&format!("type {name} to apply: _")), "{shown}");
-        assert_eq!(types(&mut app, "y\t\n"), Effect::None, "not by these keys");
+        assert_eq!(types(&mut app, "y\t\n"), Effect::None, "these keys must not confirm the plan");
         assert!(app.dialog.is_none());
-        let (number, request) = choose(&mut app, "remove it: it does not come back");
+        let (number, request) = choose(&mut app, "remove (permanently dead)");
         planned(&mut app, number, request, 118);
         let effect = types(&mut app, &format!("{name}\n"));
         let Effect::Ask(_, Request::Apply(plan)) = effect else { panic!("{effect:?}") };
@@ -133,17 +133,17 @@ fn who_loses_data_or_changes_a_protected_profile_types_its_name() {
 fn what_needs_no_plan_is_asked_about_too() {
     let mut app = administered(&Scene::new(12, &[]), None);
     types(&mut app, "4/n7\nga");
-    go_to(&mut app, "take no client requests");
+    go_to(&mut app, "drain: stop accepting");
     assert_eq!(types(&mut app, "\n"), Effect::None);
     let shown = frame(&app);
-    assert!(shown.contains("kvctl nodes drain n7") && shown.contains("it stays a replica"));
+    assert!(shown.contains("kvctl nodes drain n7") && shown.contains("it remains a replica"));
     let effect = types(&mut app, "\t\n");
     let drain = AdminAction::Serving { node: "n7".into(), on: false };
     assert!(
         matches!(&effect, Effect::Ask(_, Request::Do(action)) if *action == drain),
         "{effect:?}"
     );
-    // Whoever does not wait for the answer is told of it all the same.
+    // The outcome is reported even if the user closes the dialog before it arrives.
     types(&mut app, "\u{1b}");
     let Effect::Ask(number, _) = effect else { panic!("{effect:?}") };
     app.update(Event::Answer(number, Answer::Failed(vec!["n7 is gone".into()])), app.now);
@@ -154,11 +154,11 @@ fn what_needs_no_plan_is_asked_about_too() {
 fn a_new_node_is_typed_and_checked() {
     let mut app = administered(&Scene::new(12, &[7]), None);
     types(&mut app, "4/n7\nga");
-    go_to(&mut app, "replace it");
+    go_to(&mut app, "replace with");
     types(&mut app, "\nn16\n");
     assert!(frame(&app).contains("expected NAME=HOST:PORT"), "{}", frame(&app));
     let effect = types(&mut app, "=10.0.1.16:7400\n");
-    let Effect::Ask(_, Request::Plan(Wanted::Replace(replace))) = effect else {
+    let Effect::Ask(_, Request::Plan(ChangeKind::Replace(replace))) = effect else {
         panic!("{effect:?}")
     };
     assert_eq!((replace.node.as_str(), replace.dead), ("n7", true));
@@ -186,14 +186,14 @@ fn the_profile_of_another_cluster_changes_nothing() {
     app.rights = Rights::Admin { cluster_id: "5d0c91e3".into(), protected: None };
     types(&mut app, "a");
     assert!(
-        app.dialog.is_none() && frame(&app).contains("not the cluster that the profile is for")
+        app.dialog.is_none() && frame(&app).contains("the cluster ID does not match the profile")
     );
 }
 
 #[test]
 fn a_click_takes_what_has_the_focus_and_nothing_behind_the_dialog() {
     let mut app = administered(&Scene::new(12, &[]), None);
-    let (number, request) = choose(&mut app, "remove it");
+    let (number, request) = choose(&mut app, "remove after");
     planned(&mut app, number, request, 118);
     let apply = || Event::Click(Target::Place(1));
     assert_eq!(app.update(apply(), app.now), Effect::None);
@@ -204,7 +204,7 @@ fn a_click_takes_what_has_the_focus_and_nothing_behind_the_dialog() {
 #[test]
 fn it_can_be_read_on_small_screens() {
     let mut app = administered(&Scene::new(12, &[7]), None);
-    let (number, request) = choose(&mut app, "remove it: it does not come back");
+    let (number, request) = choose(&mut app, "remove (permanently dead)");
     planned(&mut app, number, request, 118);
     for (width, height) in [(80, 24), (40, 10), (20, 5)] {
         let frame = text(&draw(&app, &Theme::MONO, width, height));

@@ -1,4 +1,4 @@
-//! The program as scripts and shells meet it.
+//! Tests of the kvtop binary, run from scripts and in a terminal.
 
 use crate::fixture::Scene;
 use crate::fixture::server::{Fake, cluster};
@@ -11,12 +11,13 @@ use std::time::{Duration, Instant};
 use tokio::net::TcpSocket;
 use tokio::sync::watch;
 
-/// An address that refuses connections. This process holds the port, so nothing else can listen there.
+/// Returns an address that refuses connections. This process holds the port, so nothing else can
+/// listen there.
 fn dead() -> &'static str {
     static PORT: LazyLock<(TcpSocket, String)> = LazyLock::new(|| {
-        let socket = TcpSocket::new_v4().expect("a socket");
-        socket.bind(([127, 0, 0, 1], 0).into()).expect("a free port");
-        let address = socket.local_addr().expect("bound").to_string();
+        let socket = TcpSocket::new_v4().expect("failed to create a socket");
+        socket.bind(([127, 0, 0, 1], 0).into()).expect("failed to bind a loopback port");
+        let address = socket.local_addr().expect("the socket is bound").to_string();
         (socket, address)
     });
     &PORT.1
@@ -35,17 +36,17 @@ fn kvtop(args: &[&str]) -> Command {
 }
 
 fn run(args: &[&str]) -> (Option<i32>, String, String) {
-    told(kvtop(args).output().expect("it runs"))
+    told(kvtop(args).output().expect("failed to run kvtop"))
 }
 
 /// Starts kvtop, so that several runs can wait for their samples concurrently.
 fn start(mut command: Command) -> impl FnOnce() -> (Option<i32>, String, String) {
-    let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("it runs");
-    || told(child.wait_with_output().expect("it ends"))
+    let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("failed to start kvtop");
+    || told(child.wait_with_output().expect("failed to wait for kvtop"))
 }
 
 fn told(output: Output) -> (Option<i32>, String, String) {
-    let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).expect("text");
+    let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).expect("the output is valid UTF-8");
     (output.status.code(), text(&output.stdout), text(&output.stderr))
 }
 
@@ -87,7 +88,8 @@ fn bad_usage_exits_2() {
 #[test]
 fn no_node_exits_6_at_once_and_leaves_stdout_alone() {
     for args in [&["--once"][..], &["--once", "-o", "json"], &[]] {
-        // A machine that stands still spoils one of three; a wait for an answer, of 5 s, spoils each.
+        // Try three times. A stalled machine may fail one attempt, but waiting for the 5 s timeout
+        // would fail all of them.
         let at_once = || {
             let begun = Instant::now();
             let (code, out, err) = run(&[args, &["--endpoint", dead()]].concat());
@@ -101,9 +103,9 @@ fn no_node_exits_6_at_once_and_leaves_stdout_alone() {
 
 #[test]
 fn exit_codes_are_right_where_nothing_can_be_said() {
-    let full = || std::fs::File::options().write(true).open("/dev/full").expect("Linux has it");
+    let full = || std::fs::File::options().write(true).open("/dev/full").expect("failed to open /dev/full");
     for (args, expected) in [(&["--endpoint", dead()][..], 6), (&["--profile", "none"], 2)] {
-        let ended = kvtop(args).stderr(full()).status().expect("it runs");
+        let ended = kvtop(args).stderr(full()).status().expect("failed to run kvtop");
         assert_eq!(ended.code(), Some(expected), "{args:?}");
     }
 }
@@ -115,7 +117,7 @@ fn variables_that_are_set_to_nothing_count_as_absent() {
     let mut kvtop = kvtop(&["--once"]);
     // The default port may belong to another process.
     kvtop.envs(variables.map(|name| (name, ""))).args(["--endpoint", dead()]);
-    let (code, _, err) = told(kvtop.output().expect("it runs"));
+    let (code, _, err) = told(kvtop.output().expect("failed to run kvtop"));
     assert_eq!(code, Some(6), "{err}");
 }
 
@@ -145,10 +147,10 @@ fn once_prints_a_frame_and_exits_by_the_verdict() {
 
     let (code, out, _) = json();
     assert_eq!(code, Some(11));
-    let facts: serde_json::Value = serde_json::from_str(&out).expect("JSON");
+    let facts: serde_json::Value = serde_json::from_str(&out).expect("the output is valid JSON");
     assert_eq!(facts["verdict"]["level"], "DEGRADED");
     assert_eq!(facts["nodes"][0]["name"], "n2");
-    assert_eq!(facts["nodes"][0]["gets_per_s"], serde_json::Value::Null, "unknown is not 0");
+    assert_eq!(facts["nodes"][0]["gets_per_s"], serde_json::Value::Null, "an unknown rate must be null, not 0");
     assert!(facts["requests"]["gets_per_s"].as_f64().is_some_and(|rate| rate > 0.0), "{facts}");
 }
 
@@ -161,15 +163,15 @@ fn once_shows_any_view_with_all_it_asks_for() {
         [&["lag", "--size", "120x40"][..], &["nodes"], &["lag", "-o", "json"]]
             .map(|view| start(kvtop(&[&once[..], view].concat())));
     let (_, lag, _) = lag();
-    assert!(lag.contains("[3Lag]") && lag.contains("partitions") && lag.contains("comparing"));
-    assert!(!lag.contains("not told yet"), "{lag}");
+    assert!(lag.contains("[3Lag]") && lag.contains("partitions") && lag.contains("running"));
+    assert!(!lag.contains("? waiting for"), "{lag}");
     let (_, nodes, _) = nodes();
-    assert!(nodes.contains("[4Nodes]") && nodes.contains("up, no vote"), "{nodes}");
+    assert!(nodes.contains("[4Nodes]") && nodes.contains("up, syncing"), "{nodes}");
     let (_, facts, _) = facts();
-    let facts: serde_json::Value = serde_json::from_str(&facts).expect("JSON");
+    let facts: serde_json::Value = serde_json::from_str(&facts).expect("the output is valid JSON");
     let node = |name: &str| {
-        let nodes = facts["nodes"].as_array().expect("nodes");
-        nodes.iter().find(|node| node["name"] == name).expect("a member").clone()
+        let nodes = facts["nodes"].as_array().expect("nodes is an array");
+        nodes.iter().find(|node| node["name"] == name).expect("the node is listed").clone()
     };
     assert_eq!((&node("n1")["lag_ms"], &node("n1")["lag_known"]), (&0.into(), &true.into()));
     assert_eq!(node("n2")["lost_data"], true);
@@ -190,16 +192,16 @@ fn once_shows_who_holds_what_and_what_moves() {
     let ring = once(&growing[0], &["ring"]);
     let facts = once(&growing[0], &["moves", "-o", "json"]);
     let (_, still, _) = still();
-    assert!(still.contains("nothing moves") && still.contains("op-7c10e2aa"), "{still}");
+    assert!(still.contains("no operation in progress") && still.contains("op-7c10e2aa"), "{still}");
     let (_, ring, _) = ring();
-    assert!(ring.contains("[2Ring]") && ring.contains("128 partitions x 3 copies"), "{ring}");
-    assert!(!ring.contains("not told yet") && ring.contains("Share in %"), "{ring}");
+    assert!(ring.contains("[2Ring]") && ring.contains("128 partitions x 3 replicas"), "{ring}");
+    assert!(!ring.contains("? waiting for") && ring.contains("Share in %"), "{ring}");
     let (_, facts, _) = facts();
-    let facts: serde_json::Value = serde_json::from_str(&facts).expect("JSON");
+    let facts: serde_json::Value = serde_json::from_str(&facts).expect("the output is valid JSON");
     assert_eq!(facts["ops"][0]["op"], "op-7f3a1b2c");
     assert_eq!(facts["moves"][0]["stuck"][0]["partition"], 30);
     assert_eq!(facts["moves"][1]["state"], "done");
-    let joining = facts["nodes"].as_array().expect("nodes").iter();
+    let joining = facts["nodes"].as_array().expect("nodes is an array").iter();
     assert_eq!(joining.filter(|node| node["membership"] == "joining").count(), 1);
 }
 
@@ -208,8 +210,8 @@ fn views_change_by_key_and_back() {
     let (fakes, _scene) = cluster(&[2]);
     let session = Session::start(&fakes[0].address, &[]).shows("prod-eu");
     let session = session.types("3").shows("[3Lag]").shows("Anti-entropy");
-    let session = session.types("j\r").shows("As last told").shows("live elsewhere");
-    let session = session.types("2").shows("[2Ring]").shows("it is 1st 2nd 3rd copy");
+    let session = session.types("j\r").shows("Load as of").shows("live elsewhere");
+    let session = session.types("2").shows("[2Ring]").shows("1st 2nd 3rd replica");
     let session = session.types("7").shows("[7Moves]").shows("op-7c10e2aa");
     let out = session.types("1").shows("[1Overview]").types("q").exits(0);
     assert!(given_back(&out));
@@ -220,9 +222,9 @@ fn a_reader_that_left_is_no_error() {
     let (fakes, _scene) = cluster(&[]);
     let args = ["--once", "--endpoint", &fakes[0].address, "--for", "0s", "--interval", "0.25s"];
     let mut child =
-        kvtop(&args).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("it runs");
+        kvtop(&args).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("failed to start kvtop");
     drop(child.stdout.take());
-    let (code, _, err) = told(child.wait_with_output().expect("it ends"));
+    let (code, _, err) = told(child.wait_with_output().expect("failed to wait for kvtop"));
     assert_eq!((code, err.as_str()), (Some(0), ""));
 }
 
@@ -241,10 +243,11 @@ fn given_back(out: &str) -> bool {
 
 #[test]
 fn q_answers_at_once_even_when_nothing_is_reachable() {
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
-    let unresponsive = listener.local_addr().expect("bound").to_string();
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("failed to bind a loopback port");
+    let unresponsive = listener.local_addr().expect("the listener is bound").to_string();
     for (keys, endpoint) in [("q", dead()), ("\x03", dead()), (" q", &unresponsive)] {
-        // A machine that stands still spoils one of three; a wait for an answer spoils each.
+        // Try three times. A stalled machine may fail one attempt, but waiting for a response would
+        // fail all of them.
         let at_once = || {
             let session = Session::start(endpoint, &[]).shows("connecting");
             let begun = Instant::now();
@@ -269,11 +272,11 @@ fn a_signal_ends_it_and_gives_the_terminal_back() {
 fn a_panic_gives_the_terminal_back() {
     let out = Session::start(dead(), &[("KVTOP_TEST_PANIC", "1")]).exits(101);
     assert!(given_back(&out), "{out}");
-    let (_, after) = out.split_once("\x1b[?1049l").expect("left the alternate screen");
-    assert!(after.contains("KVTOP_TEST_PANIC"), "the message is readable: {out}");
+    let (_, after) = out.split_once("\x1b[?1049l").expect("kvtop leaves the alternate screen");
+    assert!(after.contains("KVTOP_TEST_PANIC"), "the panic message must be on the normal screen: {out}");
 }
 
-/// True when a select-graphic-rendition sequence sets a colour.
+/// Returns whether the output contains an SGR sequence that sets a color.
 fn coloured(out: &str) -> bool {
     let sequences = out.split("\x1b[").filter_map(|rest| {
         let end = rest.find(|c: char| c.is_ascii_alphabetic())?;
@@ -289,12 +292,13 @@ fn without_colour_the_selection_is_still_reversed() {
     let (fakes, _scene) = cluster(&[2]);
     let session = Session::start(&fakes[0].address, &[("NO_COLOR", "1")]).shows("prod-eu");
     let out = session.types("j").shows("\x1b[7m>").types("q").exits(0);
-    assert!(!out.contains("\x1b[m") && !out.contains("\x1b[;m"), "a bare reset would erase it");
+    assert!(!out.contains("\x1b[m") && !out.contains("\x1b[;m"), "a full reset would erase the selection");
     assert!(!coloured(&out), "{out:?}");
 }
 
-/// For looking at it: `cargo test -p kvtop --test ui serve -- --ignored --nocapture`, then kvtop in
-/// another terminal. Node 2 is down every other half minute.
+/// Serves a fake cluster for manual testing. Run `cargo test -p kvtop --test ui serve -- --ignored
+/// --nocapture`, then start kvtop in another terminal. Node 2 alternates between up and down every
+/// 30 seconds.
 #[test]
 #[ignore = "serves for five minutes"]
 fn serve() {

@@ -1,4 +1,4 @@
-//! Commands of kvctl typed over a view, and the pane with what they print.
+//! Tests of the kvctl command prompt and its output pane.
 
 use crate::fixture::{Scene, draw, followed, text};
 use crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
@@ -36,7 +36,7 @@ fn a_command_is_typed_run_and_read() {
     types(&mut app, ":nodes list -q");
     assert!(frame(&app).contains(" :nodes list -q_"), "{}", frame(&app));
     assert_eq!(types(&mut app, "\n"), Effect::Run(1, words(&["nodes", "list", "-q"])));
-    assert!(frame(&app).contains("kvctl nodes list -q  runs"), "{}", frame(&app));
+    assert!(frame(&app).contains("kvctl nodes list -q  running"), "{}", frame(&app));
     let lines = (0..100).map(|line| format!("line {line} {}end", "x".repeat(90))).collect();
     app.update(Event::Printed(1, lines), app.now);
     app.update(Event::Printed(9, vec!["of another".into()]), app.now);
@@ -60,7 +60,7 @@ fn what_follows_the_cluster_shows_its_last_lines() {
     }
     assert!(frame(&app).contains("line 19999"), "{}", frame(&app));
     let kept = app.shell.output.as_ref().map(|output| output.lines.len());
-    assert_eq!(kept, Some(5_000), "a bound");
+    assert_eq!(kept, Some(5_000), "the output must be bounded");
 }
 
 #[test]
@@ -78,7 +78,7 @@ fn without_admin_only_commands_that_read_are_run() {
     types(&mut app, "\u{1b}");
     app.rights = Rights::None;
     assert_eq!(types(&mut app, ":status\n"), Effect::Stop);
-    assert!(frame(&app).contains("beside a recording"), "{}", frame(&app));
+    assert!(frame(&app).contains("while replaying a recording"), "{}", frame(&app));
 }
 
 #[test]
@@ -88,7 +88,7 @@ fn earlier_commands_come_back() {
     types(&mut app, ":↑↑↑");
     assert_eq!(app.shell.line.as_deref(), Some("status"));
     types(&mut app, "↓");
-    assert_eq!(app.shell.line.as_deref(), Some("nodes list"), "once, though typed twice");
+    assert_eq!(app.shell.line.as_deref(), Some("nodes list"), "consecutive duplicates are stored once");
     types(&mut app, "↓↓\u{1b}");
     assert_eq!(app.shell.line, None);
 }
@@ -99,12 +99,12 @@ fn a_word_is_completed_as_far_as_it_is_certain() {
     assert_eq!(types(&mut app, ":nodes r\t"), Effect::Complete(words(&["nodes", "r"])));
     let told = |app: &mut App, typed: &[&str], candidates: &[&str]| {
         app.update(Event::Completed(words(typed), words(candidates)), app.now);
-        app.shell.line.clone().expect("still typed")
+        app.shell.line.clone().expect("the prompt is still open")
     };
     assert_eq!(told(&mut app, &["nodes", "r"], &["remove", "replace"]), "nodes re");
     assert!(frame(&app).contains("nodes re_   remove  replace"), "{}", frame(&app));
     types(&mut app, "m");
-    assert_eq!(told(&mut app, &["nodes", "re"], &["x"]), "nodes rem", "an answer that is late");
+    assert_eq!(told(&mut app, &["nodes", "re"], &["x"]), "nodes rem", "late completions are ignored");
     assert_eq!(told(&mut app, &["nodes", "rem"], &["remove"]), "nodes remove ");
     assert_eq!(types(&mut app, "\t"), Effect::Complete(words(&["nodes", "remove", ""])));
     assert_eq!(told(&mut app, &["nodes", "remove", ""], &["a b"]), "nodes remove 'a b' ");

@@ -1,4 +1,4 @@
-//! What the dashboard looks like, at every size it has a picture for.
+//! Snapshot and rendering tests for every view at every layout size.
 
 use crate::fixture::{Scene, connecting, draw, followed, followed_closely, sample, stale, text};
 use kvtop::app::App;
@@ -53,7 +53,7 @@ fn views() -> Vec<(String, App)> {
     views
 }
 
-/// The views of who holds what and of what moves, with much and with nothing to see.
+/// Returns the ring and moves views for busy, idle and empty scenes.
 fn changes() -> Vec<(String, App)> {
     let scenes = [
         ("healthy-3", followed_closely(&Scene::new(3, &[]), 75)),
@@ -78,7 +78,7 @@ fn changes() -> Vec<(String, App)> {
     changes
 }
 
-/// With one node open.
+/// Opens the detail view of the named node.
 fn opened(mut app: App, name: &str) -> App {
     let node = app.nodes().into_iter().find(|node| node.seen.name == name);
     app.selected = node.map(|node| node.uid.clone());
@@ -145,16 +145,16 @@ fn lag_that_is_not_known_is_never_0() {
     let mut app = followed_closely(&Scene::troubled(), 75);
     press(&mut app, &[Action::Lag]);
     let order: Vec<_> = app.nodes().iter().map(|node| node.seen.name.clone()).collect();
-    assert_eq!(order[..3], ["n4", "n7", "n1"], "the worst first, then what nobody knows");
+    assert_eq!(order[..3], ["n4", "n7", "n1"], "the worst lag must come first, then unknown lag");
     let frame = text(&draw(&app, &Theme::MONO, 120, 40));
     let row = |name: &str| {
         let start = format!("│ {name} ");
-        let row = frame.lines().find(|line| line.starts_with(&start)).expect("a row");
+        let row = frame.lines().find(|line| line.starts_with(&start)).expect("the node has a row");
         row.split_whitespace().map(str::to_owned).collect::<Vec<_>>()
     };
-    assert!(row("n7").contains(&"4m27s+".to_owned()), "n9 may keep more: {:?}", row("n7"));
+    assert!(row("n7").contains(&"4m27s+".to_owned()), "n9 may hold more hints: {:?}", row("n7"));
     assert!(row("n1").contains(&"?".to_owned()) && !row("n1").contains(&"0".to_owned()));
-    assert!(frame.contains("? unheard n7 n9"), "{frame}");
+    assert!(frame.contains("? no reply from n7 n9"), "{frame}");
 }
 
 #[test]
@@ -162,12 +162,12 @@ fn lag_that_drains_says_how_fast_and_how_long() {
     let mut app = followed_closely(&Scene { draining: vec![2], ..Scene::new(3, &[]) }, 75);
     press(&mut app, &[Action::Lag]);
     let frame = text(&draw(&app, &Theme::MONO, 120, 40));
-    assert!(frame.contains("-40/s") && frame.contains("1m25s"), "3 400 at 40 a second: {frame}");
+    assert!(frame.contains("-40/s") && frame.contains("1m25s"), "3,400 keys at 40 per second: {frame}");
     app = followed_closely(&Scene { draining: vec![2], ..Scene::new(3, &[]) }, 170);
     press(&mut app, &[Action::Lag]);
     let frame = text(&draw(&app, &Theme::MONO, 120, 40));
     assert!(
-        frame.contains("a copy lags in 0/128") && frame.contains("nobody keeps any"),
+        frame.contains("0/128 partitions lagging") && frame.contains("no pending hints"),
         "{frame}"
     );
 }
@@ -179,13 +179,13 @@ fn a_node_opens_and_closes_where_it_was_opened() {
     assert_eq!(app.screen, kvtop::app::Screen::Node);
     let first = app.selected.clone();
     press(&mut app, &[Action::Down]);
-    assert_ne!(app.selected, first, "the next one");
+    assert_ne!(app.selected, first, "the next node must be selected");
     press(&mut app, &[Action::Release]);
     assert_eq!(app.screen, kvtop::app::Screen::Lag);
     assert!(app.selected.is_some());
     press(&mut app, &[Action::Release, Action::Overview]);
     assert_eq!(app.selected, None);
-    // One that leaves the cluster is closed.
+    // The detail view closes when its node leaves the cluster.
     press(&mut app, &[Action::Last, Action::Enter]);
     sample(&mut app, Scene::new(3, &[]).view(6), crate::fixture::START + 6_000);
     assert_eq!((app.screen, app.selected), (kvtop::app::Screen::Overview, None));
@@ -211,7 +211,8 @@ fn colour_adds_nothing() {
         for (width, height) in SIZES {
             let mono = draw(&app, &Theme::MONO, width, height);
             for palette in [Palette::Ansi16, Palette::Indexed, Palette::Rgb] {
-                // Who holds what is a picture where there are hues, and signs where there are none.
+                // The ring is a color diagram if the palette has enough hues, and uses symbols
+                // otherwise.
                 if scene.starts_with("ring-") && width >= 120 && palette != Palette::Ansi16 {
                     continue;
                 }
@@ -220,7 +221,7 @@ fn colour_adds_nothing() {
             }
             assert!(
                 mono.content.iter().all(|cell| cell.fg == Color::Reset && cell.bg == Color::Reset),
-                "mono sets no colour: {scene} {width}x{height}"
+                "the monochrome theme must not set colors: {scene} {width}x{height}"
             );
         }
     }
@@ -247,13 +248,13 @@ fn the_selected_row_has_a_mark_and_is_reversed() {
             let rows = buf.content.chunks(usize::from(width)).skip(1);
             let mut selected = rows
                 .filter(|row| row.iter().any(|cell| cell.modifier.contains(Modifier::REVERSED)));
-            let row = selected.next().expect("a row is reversed");
+            let row = selected.next().expect("one row is highlighted");
             let row: String = row.iter().map(|cell| cell.symbol()).collect();
             assert!(
                 row.trim_start_matches('│').starts_with('>') && row.contains(&name),
                 "{width}: {row}"
             );
-            assert!(selected.next().is_none(), "only one");
+            assert!(selected.next().is_none(), "only one row may be highlighted");
         }
     }
 }
@@ -269,7 +270,7 @@ fn the_selection_follows_the_node_and_rows_do_not_jump() {
     assert_eq!(order(&app), before);
     assert_eq!(app.selected, selected);
     press(&mut app, &[Action::Release]);
-    assert_eq!(order(&app)[0], "n9", "problems first again");
+    assert_eq!(order(&app)[0], "n9", "unhealthy nodes must come first again");
 }
 
 #[test]
@@ -349,8 +350,8 @@ fn a_thousand_nodes_are_drawn_in_no_time_by_every_view() {
                 draw(&app, &Theme::MONO, width, height);
                 begun.elapsed() < limit
             };
-            // Without optimisation; optimised it is a few milliseconds. A machine that stands still
-            // spoils one of a few.
+            // The limit is for debug builds, since release builds take a few milliseconds. Retry in
+            // case the machine stalls.
             let limit = std::time::Duration::from_millis(250);
             assert!((0..5).any(|_| drawn_within(limit)), "{action:?}");
         }
@@ -366,9 +367,9 @@ fn nodes_on_their_way_are_marked_and_come_first() {
     let mut app = followed_closely(&Scene::growing(), 75);
     press(&mut app, &[Action::Ring]);
     let order: Vec<_> = app.nodes().iter().map(|node| node.seen.name.clone()).collect();
-    assert_eq!(order[..4], ["n13", "n14", "n15", "n1"], "then the least fair");
+    assert_eq!(order[..4], ["n13", "n14", "n15", "n1"], "joining nodes come first, then the most unbalanced");
     let frame = text(&draw(&app, &Theme::MONO, 80, 24));
-    let row = frame.lines().find(|line| line.contains("│ n13 ")).expect("a row");
+    let row = frame.lines().find(|line| line.contains("│ n13 ")).expect("the node has a row");
     assert!(row.contains("n13 »") && row.contains("0.0  4.0   6.7"), "before, now, after: {row}");
     press(&mut app, &[Action::Nodes]);
     let frame = text(&draw(&app, &Theme::MONO, 80, 24));
@@ -385,7 +386,7 @@ fn a_node_that_is_no_member_any_more_is_named_until_it_has_nothing_left() {
     app.update(Event::Feed(kvtop::event::Feed::Ops(Box::new(ops))), app.now);
     press(&mut app, &[Action::Ring]);
     let frame = text(&draw(&app, &Theme::MONO, 80, 24));
-    assert!(frame.contains("» n13 leaves, has 7.0%"), "{frame}");
+    assert!(frame.contains("» n13 leaving, at 7.0%"), "{frame}");
 }
 
 #[test]
@@ -397,7 +398,7 @@ fn what_is_stuck_names_partition_nodes_step_and_reason() {
     {
         assert!(frame.contains(words), "{words}: {frame}");
     }
-    // What is not told in time is not shown as if it were now.
+    // Stale details must not be shown as current.
     let mut app = followed_closely(&Scene::growing(), 75);
     press(&mut app, &[Action::Moves]);
     for second in 76..90 {
@@ -405,7 +406,7 @@ fn what_is_stuck_names_partition_nodes_step_and_reason() {
         sample(&mut app, view, crate::fixture::START + second * 1_000);
     }
     let frame = text(&draw(&app, &Theme::MONO, 80, 24));
-    assert!(frame.contains("op-7f3a1b2c") && frame.contains("not told yet"), "{frame}");
+    assert!(frame.contains("op-7f3a1b2c") && frame.contains("waiting for progress details"), "{frame}");
 }
 
 #[test]
@@ -413,13 +414,13 @@ fn pairs_scroll_and_end_where_they_end() {
     let mut app = followed_closely(&Scene::growing(), 75);
     press(&mut app, &[Action::Moves, Action::Down, Action::Down]);
     let frame = text(&draw(&app, &Theme::MONO, 80, 24));
-    assert!(frame.contains("more pairs, 2 of them above"), "{frame}");
+    assert!(frame.contains("more pairs, 2 above"), "{frame}");
     press(&mut app, &[Action::Last, Action::Down, Action::Enter]);
     let frame = text(&draw(&app, &Theme::MONO, 80, 24));
-    assert!(frame.contains("n3   → n15") && frame.contains("done"), "the last: {frame}");
+    assert!(frame.contains("n3   → n15") && frame.contains("done"), "the last pair must be visible: {frame}");
     press(&mut app, &[Action::First]);
     assert_eq!(app.moves_from, 0);
-    assert_eq!(app.selected, None, "no node was selected meanwhile");
+    assert_eq!(app.selected, None, "scrolling must not select a node");
 }
 
 #[test]
@@ -435,7 +436,7 @@ fn a_layout_is_asked_for_only_when_the_cluster_names_another() {
     sample(&mut app, view, crate::fixture::START + 4_000);
     assert!(app.wants().layout);
     let frame = text(&draw(&app, &Theme::MONO, 80, 24));
-    assert!(frame.contains("as of an older ring"), "{frame}");
+    assert!(frame.contains("outdated layout"), "{frame}");
 }
 
 #[test]
@@ -451,7 +452,7 @@ fn a_thousand_nodes_are_no_burden() {
     let frame = text(&draw(&app, &Theme::MONO, 120, 40));
     let last = app.nodes()[999].seen.name.clone();
     assert!(frame.contains(&format!(">{last} ")), "{frame}");
-    // Optimised it is a few milliseconds. Without that, and on a busy machine, this still tells
-    // what grows faster than the cluster.
+    // Release builds take a few milliseconds. This generous limit still detects superlinear growth
+    // in debug builds on a busy machine.
     assert!(begun.elapsed() < std::time::Duration::from_secs(10), "{:?}", begun.elapsed());
 }

@@ -9,7 +9,7 @@ use kvtop::view;
 use kvtop::view::theme::{Background, Palette, Theme};
 use proptest::prelude::*;
 use proto::v1::RemoveNode;
-use proto::v1::change::Change as Wanted;
+use proto::v1::change::Change as ChangeKind;
 use ratatui_core::buffer::Buffer;
 use ratatui_core::layout::Rect;
 use unicode_width::UnicodeWidthStr;
@@ -30,12 +30,12 @@ enum Step {
         second: u64,
         garble: u8,
     },
-    /// Somewhere on the screen: so many thousandths from the left and from the top.
+    /// A click at a position given in thousandths of the screen's width and height.
     Click(u16, u16),
     Lost,
     Trying(usize),
     Failed,
-    /// The cluster answers the last request, and a command prints.
+    /// A response to the latest admin request, together with command output.
     Answer(u8),
 }
 
@@ -64,7 +64,8 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// A node may say anything: absent parts, odd names, numbers that make no sense.
+/// Corrupts a cluster view with missing fields, unusual names and nonsensical numbers, since a node
+/// could send anything.
 fn garbled(mut view: proto::v1::ClusterView, how: u8) -> proto::v1::ClusterView {
     let bit = |n: u8| how >> n & 1 == 1;
     if bit(0) {
@@ -205,7 +206,7 @@ fn apply(app: &mut App, step: Step) -> Effect {
         Step::Answer(garble) => {
             let dead = garble & 1 == 1;
             let node = "日本\n".repeat(usize::from(garble));
-            let mut plan = plan(Wanted::Remove(RemoveNode { node, dead }), garble.into());
+            let mut plan = plan(ChangeKind::Remove(RemoveNode { node, dead }), garble.into());
             if garble & 2 == 2 {
                 (plan.partition_bits_after, plan.seconds) = (u32::MAX, u64::MAX);
                 (plan.disk_peak_ratio, plan.nodes[0].share_ratio) = (f64::NAN, f64::NAN);

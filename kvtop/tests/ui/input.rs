@@ -18,7 +18,7 @@ fn types(app: &mut App, keys: &str) {
             c => KeyCode::Char(c),
         };
         let event = Event::of_key(KeyEvent::new(code, KeyModifiers::NONE), app.typing());
-        app.update(event.expect("a key that means something"), app.now);
+        app.update(event.expect("the key is bound"), app.now);
     }
 }
 
@@ -30,16 +30,16 @@ fn frame(app: &App) -> String {
     text(&draw(app, &Theme::MONO, 120, 40))
 }
 
-/// Clicks where `what` stands on screen.
+/// Clicks the first occurrence of `what` on the screen.
 fn click(app: &mut App, what: &str) {
     let mut buf = Buffer::empty(Rect::new(0, 0, 120, 40));
     let spots = view::render(app, &Theme::MONO, buf.area, &mut buf);
     let (row, line) = (0..)
         .zip(text(&buf).lines().map(str::to_owned).collect::<Vec<_>>())
         .find(|(_, line)| line.contains(what))
-        .expect("it is on screen");
-    let column = line[..line.find(what).expect("it is there")].chars().count() as u16;
-    let target = spots.at(column, row).expect("it can be clicked").clone();
+        .expect("the text is on screen");
+    let column = line[..line.find(what).expect("the line contains the text")].chars().count() as u16;
+    let target = spots.at(column, row).expect("the text is clickable").clone();
     app.update(Event::Click(target), app.now);
 }
 
@@ -50,11 +50,11 @@ fn a_filter_shows_some_nodes_and_esc_drops_it() {
     assert!(app.typing() && frame(&app).contains(" /zone:b state!=down_"));
     assert_eq!(names(&app), ["n1", "n10", "n4"]);
     types(&mut app, "\n");
-    assert!(!app.typing() && frame(&app).contains("3 of 12 for /zone:b state!=down"));
+    assert!(!app.typing() && frame(&app).contains("3 of 12 match /zone:b state!=down"));
     types(&mut app, "\u{1b}");
     assert_eq!(names(&app).len(), 12);
     types(&mut app, "/qqq\n");
-    assert!(frame(&app).contains("no node for which \"qqq\" holds"), "q is a letter here");
+    assert!(frame(&app).contains("no nodes match \"qqq\""), "q must not quit while typing");
     types(&mut app, "/\u{1b}");
     assert_eq!(names(&app).len(), 12);
 }
@@ -73,11 +73,11 @@ fn who_is_selected_stays_though_the_filter_no_longer_holds() {
 #[test]
 fn heads_of_columns_and_s_sort() {
     let mut app = followed(&Scene::new(12, &[7]), 5);
-    // With the gap behind it: the title of the list names the order too.
+    // Include the trailing gap, because the list title also names the sort column.
     click(&mut app, "put/s  ");
     assert_eq!(app.sort, Some(Sort::Puts));
     assert_eq!(names(&app)[0], "n12");
-    assert_eq!(names(&app)[11], "n7", "what is not known comes last");
+    assert_eq!(names(&app)[11], "n7", "unknown values must sort last");
     assert!(frame(&app).contains("↓put/s") && frame(&app).contains("Nodes, by put/s"));
     click(&mut app, "put/s  ");
     assert!(frame(&app).contains("↑put/s"));
@@ -85,7 +85,7 @@ fn heads_of_columns_and_s_sort() {
     while app.sort.is_some() {
         types(&mut app, "s");
     }
-    assert_eq!(names(&app)[0], "n7", "problems first again");
+    assert_eq!(names(&app)[0], "n7", "unhealthy nodes must come first again");
 }
 
 #[test]
@@ -98,7 +98,7 @@ fn a_click_selects_the_next_opens_and_tabs_change_the_view() {
     click(&mut app, "3Lag");
     assert_eq!(app.screen, Screen::Lag);
     types(&mut app, "\u{1b}1n");
-    assert_eq!(app.node().map(|node| node.seen.name.as_str()), Some("n7"), "the next problem");
+    assert_eq!(app.node().map(|node| node.seen.name.as_str()), Some("n7"), "the next unhealthy node must be selected");
 }
 
 #[test]
@@ -111,7 +111,7 @@ fn the_past_can_be_seen_again() {
     types(&mut app, "[[[[[[[");
     let then = frame(&app);
     assert!(then.contains("n2 down") && then.contains("PAUSED 1m10s"), "{then}");
-    let gets = app.cluster().and_then(|cluster| cluster.totals().0).expect("rates of then").gets;
+    let gets = app.cluster().and_then(|cluster| cluster.totals().0).expect("the past state has rates").gets;
     assert!(gets > 0.0);
     types(&mut app, "]]]]]]]");
     assert!(app.paused_since().is_none() && frame(&app).contains("LIVE"));
@@ -146,16 +146,16 @@ fn dragging_over_a_chart_picks_the_time_that_charts_show() {
     let at = |second: u64| START + second * 1_000;
     app.update(Event::Click(Target::Moment(at(80))), app.now);
     app.update(Event::Dragged(at(30)), app.now);
-    let cluster = app.cluster().expect("a cluster");
-    assert_eq!(app.marked(cluster), (at(30), at(80)), "seen while it is dragged");
+    let cluster = app.cluster().expect("a sample has arrived");
+    assert_eq!(app.marked(cluster), (at(30), at(80)), "the range must be highlighted during the drag");
     app.update(Event::Dropped, app.now);
     assert_eq!((app.range(), app.paused_since()), (Some((at(30), at(80))), Some(at(80))));
     types(&mut app, "6");
-    assert!(frame(&app).contains("How slow gets are, 22:13:50 to 22:14:40"), "{}", frame(&app));
+    assert!(frame(&app).contains("Get latency, 22:13:50 to 22:14:40"), "{}", frame(&app));
     types(&mut app, "z");
     assert!(frame(&app).contains("last 2 min") && app.paused_since().is_some());
     types(&mut app, " ");
-    // A hand that shakes has clicked.
+    // A very short drag counts as a click.
     app.update(Event::Click(Target::Moment(at(80))), app.now);
     app.update(Event::Dragged(at(82)), app.now);
     app.update(Event::Dropped, app.now);

@@ -1,4 +1,4 @@
-//! The feed against nodes that live and die.
+//! Tests of the network feed against fake nodes that start and stop.
 
 use crate::fixture::server::cluster;
 use kvtop::app::{App, Effect, Link};
@@ -8,16 +8,16 @@ use kvtop::event::{Event, Feed};
 use kvtop::feed;
 use kvtop::keymap::Action;
 use kvtop::state::Millis;
-use proto::v1::change::Change as Wanted;
+use proto::v1::change::Change as ChangeKind;
 use proto::v1::{Plan, Rebalance};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 fn now() -> Millis {
-    SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_millis() as Millis
+    SystemTime::now().duration_since(UNIX_EPOCH).expect("the clock is after 1970").as_millis() as Millis
 }
 
-/// A dashboard with its feed, without a screen.
+/// A dashboard and its feed, without a terminal.
 struct Session {
     app: App,
     feed: feed::Handle,
@@ -32,15 +32,15 @@ impl Session {
         }
     }
 
-    /// Goes on until `done`, for ten seconds at most.
+    /// Processes events until `done` returns true. Panics after ten seconds.
     async fn until(&mut self, what: &str, done: impl Fn(&App) -> bool) {
         let waited = tokio::time::timeout(Duration::from_secs(10), async {
             while !done(&self.app) {
-                let event = self.feed.events.recv().await.expect("the feed goes on");
+                let event = self.feed.events.recv().await.expect("the feed is still running");
                 self.app.update(event, now());
             }
         });
-        waited.await.unwrap_or_else(|_| panic!("not within 10 s: {what}; {:?}", self.app.link));
+        waited.await.unwrap_or_else(|_| panic!("timed out after 10 s waiting for {what}; {:?}", self.app.link));
     }
 }
 
@@ -58,16 +58,16 @@ async fn it_goes_on_through_another_node_when_its_own_dies_and_survives_the_last
     drop(fakes.remove(0));
     scene.send_modify(|scene| Arc::make_mut(scene).down = vec![1]);
     session
-        .until("another viewpoint", |app| viewpoint(app) == "n2" || viewpoint(app) == "n3")
+        .until("failover to another node", |app| viewpoint(app) == "n2" || viewpoint(app) == "n3")
         .await;
-    let cluster = session.app.cluster().expect("a cluster");
-    assert!(cluster.log.newest().any(|entry| entry.text.contains("before via n1")));
+    let cluster = session.app.cluster().expect("a sample has arrived");
+    assert!(cluster.log.newest().any(|entry| entry.text.contains("switched from n1")));
 
     drop(fakes);
-    session.until("lost", |app| matches!(app.link, Link::Lost { .. })).await;
-    assert!(session.app.cluster().is_some(), "the last picture stays");
+    session.until("the connection to be lost", |app| matches!(app.link, Link::Lost { .. })).await;
+    assert!(session.app.cluster().is_some(), "the last sample must remain visible");
     session
-        .until("it tries them all", |app| {
+        .until("an attempt on the last endpoint", |app| {
             app.attempt.as_ref().is_some_and(|attempt| attempt.position == 3)
         })
         .await;
@@ -77,7 +77,7 @@ async fn it_goes_on_through_another_node_when_its_own_dies_and_survives_the_last
 async fn the_interval_can_change_while_it_runs() {
     let (fakes, _scene) = cluster(&[]);
     let mut session = Session::start(&fakes[1].address, 60_000);
-    session.until("a first sample before the first interval is over", |app| app.samples == 1).await;
+    session.until("the first sample, before the first interval ends", |app| app.samples == 1).await;
     while session.app.interval > 250 {
         match session.app.update(Event::Key(Action::Faster), now()) {
             Effect::Interval(interval) => session.feed.pace(interval),
@@ -89,9 +89,9 @@ async fn the_interval_can_change_while_it_runs() {
 
 #[tokio::test]
 async fn a_node_that_takes_connections_but_never_answers_is_passed_over() {
-    let frozen = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let frozen = std::net::TcpListener::bind("127.0.0.1:0").expect("failed to bind a loopback port");
     let (fakes, _scene) = cluster(&[]);
-    let endpoints = vec![frozen.local_addr().expect("bound").to_string(), fakes[2].address.clone()];
+    let endpoints = vec![frozen.local_addr().expect("the listener is bound").to_string(), fakes[2].address.clone()];
     let app = App::new(&endpoints, 1_000, now());
     let mut session = Session { app, feed: feed::start(ConnectOptions::clear(endpoints), 1_000) };
     session.until("a sample", |app| app.samples > 0).await;
@@ -106,14 +106,14 @@ async fn what_a_view_shows_besides_is_asked_for_only_while_it_is_open() {
     session.app.update(Event::Key(Action::Lag), now());
     session.feed.want(session.app.wants());
     let told = |app: &App| {
-        let cluster = app.cluster().expect("a cluster");
+        let cluster = app.cluster().expect("a sample has arrived");
         cluster.partitions(app.now).is_some() && cluster.repair(app.now).is_some()
     };
     session.until("partitions and repair", told).await;
     session.app.update(Event::Key(Action::Ring), now());
     session.feed.want(session.app.wants());
     let told = |app: &App| {
-        let cluster = app.cluster().expect("a cluster");
+        let cluster = app.cluster().expect("a sample has arrived");
         cluster.ring().is_some() && cluster.moves(app.now).is_some()
     };
     session.until("layout and operations", told).await;
@@ -126,14 +126,14 @@ async fn what_a_view_shows_besides_is_asked_for_only_while_it_is_open() {
     loop {
         tokio::select! {
             event = session.feed.events.recv() => {
-                let event = event.expect("the feed goes on");
+                let event = event.expect("the feed is still running");
                 let asked = matches!(event, Event::Feed(Feed::Layout(_) | Feed::Ops(_)));
                 after += usize::from(asked);
             }
             () = &mut ended => break,
         }
     }
-    assert!(after <= 2, "one question may have been under way: {after}");
+    assert!(after <= 2, "at most one polling round may have been in flight: {after}");
 }
 
 #[tokio::test]
@@ -145,8 +145,8 @@ async fn the_log_has_what_every_node_saw_and_does_without_where_nobody_tells() {
         session.until("a sample", |app| app.samples > 0).await;
         session.app.update(Event::Key(Action::Log), now());
         session.feed.want(session.app.wants());
-        let log = |app: &App| app.cluster().expect("a cluster").log.clone();
-        session.until("all were asked", |app| log(app).told().is_some()).await;
+        let log = |app: &App| app.cluster().expect("a sample has arrived").log.clone();
+        session.until("the events of all nodes", |app| log(app).told().is_some()).await;
         let heard = log(&session.app).told().map(|told| told.heard);
         assert_eq!(heard, Some(if is_old { 0 } else { 3 }));
         let all = log(&session.app);
@@ -162,17 +162,17 @@ async fn a_change_is_planned_made_and_planned_anew_when_another_came_first() {
     let (fakes, _scene) = cluster(&[]);
     let endpoint = fakes[0].address.clone();
     let mut feed = feed::start(ConnectOptions::clear(vec![endpoint]), 250);
-    let rebalance = || Request::Plan(Wanted::Rebalance(Rebalance {}));
+    let rebalance = || Request::Plan(ChangeKind::Rebalance(Rebalance {}));
     feed.ask(1, rebalance());
     let early = answer(&mut feed, 1).await;
     assert!(matches!(&early, Answer::Failed(said) if said[1] == "state  nothing was changed"));
     while !matches!(feed.events.recv().await, Some(Event::Feed(Feed::Sample(_)))) {}
 
     feed.ask(2, rebalance());
-    let Answer::Planned(plan) = answer(&mut feed, 2).await else { panic!("no plan") };
+    let Answer::Planned(plan) = answer(&mut feed, 2).await else { panic!("expected a plan") };
     feed.ask(3, Request::Apply(plan.clone()));
     let done = answer(&mut feed, 3).await;
-    assert!(matches!(&done, Answer::Done(said) if said.contains("op-1 has begun: asked by")));
+    assert!(matches!(&done, Answer::Done(said) if said.contains("op-1 started: asked by")));
     let older = Plan { digest: vec![1; 16].into(), ..*plan };
     feed.ask(4, Request::Apply(Box::new(older)));
     assert!(matches!(answer(&mut feed, 4).await, Answer::Stale(_)));
@@ -180,20 +180,20 @@ async fn a_change_is_planned_made_and_planned_anew_when_another_came_first() {
     let drain = |node: &str| Request::Do(AdminAction::Serving { node: node.into(), on: false });
     feed.ask(5, drain("n2"));
     let done = answer(&mut feed, 5).await;
-    assert_eq!(done, Answer::Done("n2 takes no new requests; 3 are under way".into()));
+    assert_eq!(done, Answer::Done("n2 rejects new client requests; 3 still in flight".into()));
     feed.ask(6, drain("n9"));
     assert_eq!(answer(&mut feed, 6).await, Answer::Failed(vec!["there is no such node".into()]));
 }
 
-/// What comes of request `number`.
+/// Waits for the response to the admin request with ID `number`.
 async fn answer(feed: &mut feed::Handle, number: u64) -> Answer {
     let answered = tokio::time::timeout(Duration::from_secs(10), async {
         loop {
-            match feed.events.recv().await.expect("the feed goes on") {
+            match feed.events.recv().await.expect("the feed is still running") {
                 Event::Answer(of, answer) if of == number => return answer,
                 _ => {}
             }
         }
     });
-    answered.await.expect("an answer")
+    answered.await.expect("timed out waiting for the response")
 }

@@ -1,4 +1,4 @@
-//! What was recorded, looked at again.
+//! Tests of recording and replay.
 
 use crate::fixture::{START, Scene, draw, text};
 use kvtop::app::App;
@@ -8,7 +8,7 @@ use kvtop::keymap::Action;
 use kvtop::record::{Recorder, Recording};
 use kvtop::view::theme::Theme;
 
-/// What a node tells in so many seconds, in the last of which another dies.
+/// Returns `seconds` seconds of feed events. A node fails in the last second.
 fn told(seconds: u64) -> Vec<(u64, Feed)> {
     let sample = |second: u64| {
         let down: &[usize] = if second + 1 == seconds { &[7] } else { &[] };
@@ -37,14 +37,14 @@ fn frames(app: &mut App) -> Vec<String> {
 fn a_recording_draws_the_same_frames() {
     let (mut file, told) = (Vec::new(), told(30));
     let mut live = App::new(&["n1:7400".to_owned()], 1_000, START);
-    let mut recorder = Recorder::new(&mut file).expect("memory takes all");
+    let mut recorder = Recorder::new(&mut file).expect("writing to memory cannot fail");
     for (at, feed) in told {
-        recorder.keep(&feed, at).expect("memory takes all");
+        recorder.keep(&feed, at).expect("writing to memory cannot fail");
         live.update(Event::Feed(feed), at);
     }
     let mut again = App::new(&["n1:7400".to_owned()], 1_000, START);
-    let mut recording = Recording::new(&file[..]).expect("it is one");
-    while let Some((at, feed)) = recording.read().expect("it is whole") {
+    let mut recording = Recording::new(&file[..]).expect("the header is valid");
+    while let Some((at, feed)) = recording.read().expect("the recording is intact") {
         again.update(Event::Replayed(feed, at), at + 3);
     }
     assert_eq!(frames(&mut live), frames(&mut again));
@@ -52,15 +52,15 @@ fn a_recording_draws_the_same_frames() {
 
 #[tokio::test]
 async fn a_file_is_played_in_order_and_its_last_picture_stays() {
-    let home = tempfile::tempdir().expect("a directory");
+    let home = tempfile::tempdir().expect("failed to create a temporary directory");
     let path = home.path().join("night.kvtop");
     let mut recorder =
-        Recorder::new(std::fs::File::create(&path).expect("it is ours")).expect("it has room");
+        Recorder::new(std::fs::File::create(&path).expect("failed to create the file")).expect("failed to write the header");
     let told = told(60);
     for (at, feed) in &told {
-        recorder.keep(feed, *at).expect("it has room");
+        recorder.keep(feed, *at).expect("failed to write a record");
     }
-    let (mut handle, clock) = feed::replay(&path, 1_000.0).expect("it is there");
+    let (mut handle, clock) = feed::replay(&path, 1_000.0).expect("failed to open the recording");
     assert!(clock.now(std::time::Instant::now()) >= START);
     for (at, _) in &told {
         match handle.events.recv().await {
@@ -69,6 +69,6 @@ async fn a_file_is_played_in_order_and_its_last_picture_stays() {
         }
     }
     assert!(handle.events.try_recv().is_err() && !handle.events.is_closed());
-    std::fs::write(&path, "something else").expect("it is ours");
+    std::fs::write(&path, "something else").expect("failed to overwrite the file");
     assert!(feed::replay(&path, 1.0).is_err() && feed::replay(home.path(), 1.0).is_err());
 }

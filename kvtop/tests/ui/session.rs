@@ -22,7 +22,7 @@ pub(crate) struct Session {
 
 impl Session {
     pub(crate) fn start(endpoint: &str, variables: &[(&str, &str)]) -> Self {
-        let (terminal, device) = open().expect("a pseudo-terminal");
+        let (terminal, device) = open().expect("failed to open a pseudo-terminal");
         terminal.resize(Size::new(24, 80)).expect("the terminal can be resized");
         let initial_settings = settings(&terminal);
         let child = Command::new(env!("CARGO_BIN_EXE_kvtop"))
@@ -93,7 +93,7 @@ impl Drop for Session {
     }
 }
 
-/// The terminal modes and control characters, in a comparable form.
+/// Returns the terminal modes and control characters in a comparable form.
 fn settings(terminal: &Pty) -> String {
     format!("{:?}", rustix::termios::tcgetattr(terminal).expect("the terminal has settings"))
 }

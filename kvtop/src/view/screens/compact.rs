@@ -12,7 +12,7 @@ use crate::view::widgets::{header, health_summary, request_rates, ring_health};
 use ratatui_core::layout::Rect;
 use ratatui_core::style::Style;
 
-/// Header, verdict, rates, and the nodes that have a problem.
+/// Draws the header, the health summary, request rates and the unhealthy nodes.
 pub(crate) fn brief(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     header::render(app, theme, area, buf);
     let room = usize::from(area.width);
@@ -39,7 +39,7 @@ pub(crate) fn brief(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) 
     }
 }
 
-/// The verdict in few words, then rates.
+/// Draws a short health summary, followed by request rates.
 pub(crate) fn tiny(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let (level, glance) = health_summary::glance(app, usize::from(area.width));
     put(buf, area, area.x, area.y, &glance, theme.level(level).patch(theme.bold()));
@@ -104,7 +104,7 @@ fn problem(node: &Node, now: u64, selected: bool, theme: &Theme, area: Rect, buf
     }
 }
 
-/// What is wrong with a node besides its state.
+/// Describes a node's share and disk warnings, if any.
 fn oddities(node: &Node) -> String {
     let mut text = String::new();
     if let (Some(by), true) = (node.deviation(), node.share_level() > Level::Ok) {

@@ -13,19 +13,19 @@ use crate::view::widgets::plan;
 use ratatui_core::layout::Rect;
 use ratatui_core::style::Style;
 
-/// Columns at most: longer lines are hard to read.
+/// Maximum width of the dialog. Longer lines are hard to read.
 const COLUMNS_MAX: u16 = 96;
 
-/// Lines that one text may take.
+/// Maximum number of lines that one message wraps to.
 const WRAPPED_MAX: usize = 8;
 
-/// Draws it over whatever `area` shows.
+/// Draws the dialog on top of the contents of `area`.
 pub(crate) fn render(app: &App, dialog: &Dialog, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let framed = area.width >= 24 && area.height >= 6;
     let columns = if framed { area.width.min(COLUMNS_MAX) } else { area.width };
     let room = usize::from(columns).saturating_sub(if framed { 4 } else { 0 }).max(1);
     let said = wrapped(&said(app, dialog), room);
-    // Below it one line for the answers, and two borders.
+    // Leave room for the button row, a blank line and two borders.
     let around = if framed { 4 } else { 1 };
     let height = (said.len() as u16).saturating_add(around).clamp(1, area.height);
     let place = Rect {
@@ -53,7 +53,7 @@ pub(crate) fn render(app: &App, dialog: &Dialog, theme: &Theme, area: Rect, buf:
             let words: Vec<&str> = choices.iter().map(|choice| choice.words.as_str()).collect();
             list(&words, *row, theme, above, buf);
             let command = choices.get(*row).map_or_else(String::new, |choice| match &choice.then {
-                Then::Ask(form) => format!("asks for {}", form.asks()),
+                Then::Ask(form) => format!("prompts for {}", form.asks()),
                 Then::Do(action) => action.command(),
             });
             put(buf, last, last.x, last.y, &shorten(&command, room), theme.dim());
@@ -71,12 +71,12 @@ pub(crate) fn render(app: &App, dialog: &Dialog, theme: &Theme, area: Rect, buf:
 
 fn title(dialog: &Dialog) -> String {
     match &dialog.step {
-        Step::Choose { .. } | Step::Fill { .. } => format!("Change {}", dialog.about),
+        Step::Choose { .. } | Step::Fill { .. } => format!("Actions for {}", dialog.about),
         _ => dialog.command().unwrap_or_default(),
     }
 }
 
-/// What stands in it, besides the last line.
+/// Returns the dialog's body text, without the button row.
 fn said(app: &App, dialog: &Dialog) -> Said {
     let plain = |text: &str| (text.to_owned(), Level::Ok);
     match &dialog.step {
@@ -88,8 +88,8 @@ fn said(app: &App, dialog: &Dialog) -> Said {
             }
             said
         }
-        Step::Wait { doing: false, .. } => vec![plain("asking the cluster what this would do")],
-        Step::Wait { doing: true, .. } => vec![plain("telling the cluster to do it")],
+        Step::Wait { doing: false, .. } => vec![plain("computing the plan")],
+        Step::Wait { doing: true, .. } => vec![plain("applying the change")],
         Step::Told { said, well, .. } => {
             let level = if *well { Level::Ok } else { Level::Warn };
             said.iter().map(|line| (line.clone(), level)).collect()
@@ -97,7 +97,7 @@ fn said(app: &App, dialog: &Dialog) -> Said {
         Step::Confirm(question) => {
             let mut said = Vec::new();
             if question.anew {
-                let text = "the cluster has changed meanwhile, and nothing was done: this is now";
+                let text = "the cluster changed, so nothing was applied; review the updated plan";
                 said.push((text.into(), Level::Warn));
             }
             match &question.plan {
@@ -112,15 +112,16 @@ fn said(app: &App, dialog: &Dialog) -> Said {
     }
 }
 
-/// Who drains a node is about to stop it.
+/// Describes the effect of stopping a node that is to be drained, since draining usually precedes a
+/// shutdown.
 fn if_stopped(app: &App, action: &AdminAction) -> Option<(String, Level)> {
     let AdminAction::Serving { node, on: false } = action else { return None };
     let safety = app.cluster()?.safety(node, app.shown_now())?;
     Some(match safety.safe {
-        true => ("if it is stopped then, no request fails for it".into(), Level::Ok),
+        true => ("stopping the node afterward will not cause requests to fail".into(), Level::Ok),
         false => {
             let text = format!(
-                "{} if it is stopped then, requests fail in {} partitions",
+                "{} stopping the node afterward will make requests fail in {} partitions",
                 sign(Level::Warn),
                 safety.partitions
             );
@@ -140,7 +141,7 @@ fn wrapped(said: &Said, room: usize) -> Said {
     said.iter().flat_map(lines).collect()
 }
 
-/// A row for each, the one that has the focus always visible.
+/// Draws the menu, scrolled so that the focused row is visible.
 fn list(rows: &[&str], row: usize, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let room = usize::from(area.height);
     let from = (row + 1).saturating_sub(room);
@@ -156,7 +157,7 @@ fn list(rows: &[&str], row: usize, theme: &Theme, area: Rect, buf: &mut Canvas<'
     }
 }
 
-/// The last line: what is typed, or the answers there are, Cancel first.
+/// Draws the bottom row: either the text input or the buttons, with Cancel first.
 fn answers(
     app: &App,
     dialog: &Dialog,
@@ -194,7 +195,7 @@ fn answers(
     }
 }
 
-/// The end of a text that may be too long.
+/// Returns the longest suffix of `text` that fits in `room` columns.
 fn tail(text: &str, room: usize) -> String {
     let mut rest = text;
     while width(rest) > room {

@@ -11,7 +11,7 @@ use crate::view::widgets::frame;
 use ratatui_core::layout::Rect;
 use ratatui_core::style::Style;
 
-/// Draws the help over everything, from line `from` on when it is longer than the screen.
+/// Draws the full-screen help, scrolled to line `from` if it is longer than the screen.
 pub(crate) fn render(app: &App, from: u16, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let lines = lines(app);
     let framed = area.height >= 10 && area.width >= 30;
@@ -35,23 +35,23 @@ pub(crate) fn render(app: &App, from: u16, theme: &Theme, area: Rect, buf: &mut 
 fn lines(app: &App) -> Vec<String> {
     let mut lines = vec!["Keys".to_owned()];
     lines.extend(BINDINGS.iter().map(|binding| format!("  {:<10} {}", binding.keys, binding.does)));
-    lines.push("Signs".into());
+    lines.push("Symbols".into());
     lines.push(format!(
-        "  {} ok   {} warning   {} critical   ? not known, which is never shown as 0",
+        "  {} ok   {} warning   {} critical   ? unknown (never shown as 0)",
         sign(Level::Ok),
         sign(Level::Warn),
         sign(Level::Critical)
     ));
-    lines.push("  » on its way: a node that comes, goes, gets copies or gives them".into());
-    lines.push("  - nothing to measure   52%? as last heard   blank in a graph: no samples".into());
-    lines.push("Columns and limits".into());
-    lines.push(format!("  dev      distance from the fair share; {}", limits(SHARE)));
+    lines.push("  » in progress: the node is joining, leaving or transferring replicas".into());
+    lines.push("  - nothing to measure   52%? last known value   gap in a chart: no samples".into());
+    lines.push("Columns and thresholds".into());
+    lines.push(format!("  dev      deviation from the node's fair share; {}", limits(SHARE)));
     lines.push(
-        "  stop?    whether requests go on without it; no: 7 = in so many partitions they do not"
+        "  stop?    safe to stop; \"no: 7\" means that 7 partitions would lose quorum"
             .into(),
     );
     lines.push(format!(
-        "  disk     part of the disk in use; {} from {DISK_PERCENT}%, or when it takes no puts",
+        "  disk     disk usage; {} from {DISK_PERCENT}%, or when the node rejects writes",
         sign(Level::Warn)
     ));
     lines.push(format!(
@@ -61,30 +61,30 @@ fn lines(app: &App) -> Vec<String> {
         sign(Level::Critical),
         LAG.1 / 1000
     ));
-    lines.push("           3m12s+ so much or more: a node that may keep more was not heard".into());
+    lines.push("           3m12s+ is a lower bound: other missing writes may be older".into());
     lines.push(format!(
-        "  checked  age of its oldest last comparison with another; {} from {} min",
+        "  checked  time since last verified in sync (worst peer); {} from {} min",
         sign(Level::Warn),
         CHECKED / 60_000
     ));
-    lines.push("  drain    keys it lacks more or less each second, of the last 4 s".into());
-    lines.push("  keeps    keys it keeps for others that missed them".into());
-    lines.push("  no vote  it lost data, and does not count in gets until it is level".into());
+    lines.push("  drain    change in missing keys per second, over the last 4 s".into());
+    lines.push("  hints    writes that the node holds for replicas that missed them".into());
+    lines.push("  syncing  the node lost data and is excluded from read quorums until in sync".into());
     lines.push(
-        "  was, now, then   part of all copies in percent: before a change, now, after".into(),
+        "  old, now, new      share of all replicas in % before, during, after a change".into(),
     );
     lines.push(
-        "  switched, closed   partitions read from their new homes; with old ones let go".into(),
+        "  switched, closed   partitions read from new replicas; old replicas released".into(),
     );
-    lines.push("  rtt      round trip from the node kvtop looks through".into());
+    lines.push("  rtt      round-trip time from the connected node".into());
     lines
-        .push("  put/s    puts and deletes   p50, p99: of 10 s; of one node: of one sample".into());
+        .push("  put/s    puts and deletes   p50, p99: over 10 s (per node: last sample)".into());
     lines.push(format!(
-        "  rates    unknown when a node's counters are older than {} s or it restarted",
+        "  rates    unknown if a node restarted or its counters are older than {} s",
         STATS_AGE_MAX / 1000
     ));
     lines.push(format!(
-        "  samples  every {}; all times of day are UTC",
+        "  samples  taken every {}; all times are in UTC",
         crate::view::number::interval(app.interval)
     ));
     lines

@@ -1,4 +1,4 @@
-//! The partitions that one node holds, their other replicas and their live copy counts.
+//! The partitions that one node replicates, with their other replicas and live replica counts.
 
 use crate::state::{Level, Node, Ring};
 use crate::view::canvas::Canvas;
@@ -12,7 +12,7 @@ use proto::v1::{Membership, MoveNode, NodeState};
 use ratatui_core::layout::Rect;
 use std::collections::BTreeMap;
 
-/// Longer names would leave no room for the rest.
+/// Maximum displayed length of a node name. Longer names would crowd out the other columns.
 pub(crate) const NAME_MAX: usize = 11;
 
 const PARTITIONS: [Column<Held>; 4] = [
@@ -25,7 +25,7 @@ const PARTITIONS: [Column<Held>; 4] = [
         cell: |it, _| (it.range.clone(), Level::Ok),
     },
     Column {
-        title: "copies 1st 2nd ..",
+        title: "replicas in order",
         rank: 1,
         least: 17,
         right: false,
@@ -34,7 +34,7 @@ const PARTITIONS: [Column<Held>; 4] = [
     Column { title: "live", rank: 0, least: 5, right: false, cell: |it, _| it.live() },
 ];
 
-/// What is known of a node's copies.
+/// Returns a summary of a node's state, replicas and share.
 pub(crate) fn facts(
     node: &Node,
     ring: &Ring,
@@ -50,7 +50,7 @@ pub(crate) fn facts(
         said.push((change_words(change, at), Level::Ok));
     }
     if let Some(slot) = ring.slot(&node.uid) {
-        // The layout is of afterwards.
+        // The layout describes the placement after the current change.
         let holds = if at.cluster.is_moving(node, at.shown) { "will hold" } else { "holds" };
         said.push((format!("{holds:<10}{}", held_words(ring, orders)), Level::Ok));
         let names = ring.shared_with(slot);
@@ -58,7 +58,7 @@ pub(crate) fn facts(
             names.iter().map(|(name, count)| format!("{name} {count}")).collect();
         if !names.is_empty() {
             let room = room.saturating_sub(10);
-            said.push((super::lag::listed("shares    ", &names, room), Level::Ok));
+            said.push((super::lag::listed("peers     ", &names, room), Level::Ok));
         }
     }
     let by = node.deviation().map_or_else(|| UNKNOWN.into(), deviation);
@@ -82,16 +82,16 @@ fn held_words(ring: &Ring, orders: &[Option<usize>]) -> String {
     format!("{held} of {}: {}", ring.partitions(), by_order.join("  "))
 }
 
-/// `9.4% → 7.6% → 6.8%`, and how many copies wait.
+/// Formats a share change, such as `9.4% → 7.6% → 6.8%`, and the number of pending replicas.
 fn change_words(change: &MoveNode, at: &At<'_>) -> String {
     let waits = match change.waiting {
         0 => String::new(),
-        waiting => format!("   {MOVING} {waiting} to get"),
+        waiting => format!("   {MOVING} {waiting} pending"),
     };
-    format!("changes   {}{waits}", before_now_after(change, at))
+    format!("change    {}{waits}", before_now_after(change, at))
 }
 
-/// A share before, now, and after a change.
+/// Formats a node's share before, during and after a change.
 pub(crate) fn before_now_after(change: &MoveNode, at: &At<'_>) -> String {
     let shares = [change.share_before, change.share_now, change.share_after];
     shares.map(|share| share_of(share, at)).join(" → ")
@@ -101,7 +101,7 @@ pub(crate) fn share_of(ratio: f64, at: &At<'_>) -> String {
     number::share(ratio, at.cluster.nodes.len()) + "%"
 }
 
-/// Where a node has a copy, who else has, and how many of them live.
+/// Draws the table of a node's partitions, with their replicas and live replica counts.
 pub(crate) fn partitions(
     node: &Node,
     ring: &Ring,
@@ -117,8 +117,9 @@ pub(crate) fn partitions(
     let joins =
         |slot: &usize| member(slot).is_some_and(|node| node.membership() == Membership::Joining);
     let is_up = |slot: &&usize| member(slot).is_some_and(|node| node.state() == NodeState::Up);
-    // The layout is of afterwards: who joins may have next to nothing yet, and who served before
-    // still does. The viewpoint counts those that serve now.
+    // The layout describes the placement after the current change. A joining node may have almost
+    // no data yet, while the previous replicas still serve. Prefer the connected node's counts,
+    // which cover the replicas that serve now.
     let told = &at.cluster.view.live_copies;
     let told = Some(told).filter(|told| told.len() == ring.partitions());
     let holder = |slot: &usize| {
@@ -152,7 +153,7 @@ pub(crate) fn partitions(
         .draw(at, theme, area, buf);
 }
 
-/// A partition of which a node has a copy.
+/// A row in the table of a node's partitions.
 struct Held {
     partition: usize,
     range: String,
@@ -167,7 +168,7 @@ impl Held {
     }
 
     fn live(&self) -> (String, Level) {
-        // Whether a quorum is left differs between keyspaces; without any nobody has one.
+        // Quorums differ between keyspaces, so only zero live replicas is critical for all of them.
         let level = match self.live {
             0 => Level::Critical,
             live if live < self.copies => Level::Warn,

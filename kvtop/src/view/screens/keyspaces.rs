@@ -66,11 +66,11 @@ const MEANINGS: [Column<QuorumMeaning>; 8] = [
         right: true,
         cell: |it, _| failing(it.puts_fail),
     },
-    Column { title: "nodes it bears to lose", rank: 3, least: 17, right: false, cell: survives },
-    Column { title: "a get sees the last put", rank: 1, least: 23, right: false, cell: overlaps },
+    Column { title: "tolerated node failures", rank: 3, least: 17, right: false, cell: survives },
+    Column { title: "reads see latest write", rank: 1, least: 23, right: false, cell: overlaps },
 ];
 
-/// Draws the view.
+/// Draws the keyspaces view.
 pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let table = |at: &At<'_>, inside: Rect, buf: &mut Canvas<'_>| {
         keyspaces(app, at, theme, inside, buf);
@@ -92,7 +92,7 @@ fn standard(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let wanted = cluster.view.keyspaces.len() as u16 + 2;
     let upper = wanted.min(free.saturating_sub(8)).max(3);
     let name = app.keyspace().unwrap_or(UNKNOWN);
-    let title = format!("{}: what other values would mean, as nodes are now", shorten(name, 24));
+    let title = format!("{}: alternative quorums, given current node states", shorten(name, 24));
     let bands = [Band::one("Keyspaces", upper), Band::one(title, free - upper)];
     let inside = boxes(app, &bands, true, body, theme, buf);
     keyspaces(app, &at, theme, inside[0], buf);
@@ -116,17 +116,17 @@ fn keyspaces(app: &App, at: &At<'_>, theme: &Theme, area: Rect, buf: &mut Canvas
 
 fn what_if(at: &At<'_>, name: &str, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let Some(meanings) = at.cluster.meanings(name, at.shown) else {
-        put(buf, area, area.x + 1, area.y, "? not told yet", theme.dim());
+        put(buf, area, area.x + 1, area.y, "? waiting for quorum analysis", theme.dim());
         return;
     };
     let rows = Rect { height: area.height.min(meanings.len() as u16 + 1), ..area };
     List { rows: meanings, from: 0, chosen: None, what: "settings", columns: &MEANINGS }
         .draw(at, theme, rows, buf);
     let words = [
-        "the first line is in force; fail: in how many partitions they do",
-        "sloppy: others take puts for nodes that are down; gets may miss them",
+        "first row = current settings; fail = number of unavailable partitions",
+        "sloppy: fallbacks accept puts for down nodes, so gets may miss those puts",
         "",
-        &format!("to change it: kvctl quorum set -k {name} --r 2 --w 2"),
+        &format!("to change: kvctl quorum set -k {name} --r 2 --w 2"),
     ];
     let said: Said = words.iter().map(|text| ((*text).to_owned(), Level::Ok)).collect();
     lines(&said, theme, below(area, rows.height + 1), buf);
@@ -148,7 +148,7 @@ fn mode(view: &KeyspaceView, _: &At<'_>) -> (String, Level) {
     (view.keyspace.as_ref().map_or(UNKNOWN, |it| mode_word(it.mode())).into(), Level::Ok)
 }
 
-/// `ok`, or of how many partitions they fail.
+/// Formats `ok`, or the number of partitions in which requests fail.
 fn fail(view: &KeyspaceView, partitions: u32) -> (String, Level) {
     match partitions {
         0 => ("ok".into(), Level::Ok),
@@ -156,11 +156,11 @@ fn fail(view: &KeyspaceView, partitions: u32) -> (String, Level) {
     }
 }
 
-/// What it would do.
+/// Describes the effect of one more node failure.
 fn margin(view: &KeyspaceView, _: &At<'_>) -> (String, Level) {
     match (view.no_margin, view.by_fallbacks) {
-        (0, 0) => ("is no matter".into(), Level::Ok),
-        (0, by) => (format!("{} {by} by fallbacks", sign(Level::Warn)), Level::Warn),
+        (0, 0) => ("no impact".into(), Level::Ok),
+        (0, by) => (format!("{} {by} use fallbacks", sign(Level::Warn)), Level::Warn),
         (some, _) => (format!("{} {some} below R or W", sign(Level::Warn)), Level::Warn),
     }
 }

@@ -18,10 +18,10 @@ use proto::v1::NodeState;
 use ratatui_core::layout::Rect;
 use ratatui_core::style::Style;
 
-/// Cells of the sparkline: 75 seconds each.
+/// Number of cells in the sparkline. Each covers 75 seconds.
 const SPARKS: usize = 12;
 
-/// Lines of what is kept, and of comparing.
+/// Height of the hints and anti-entropy panes, in lines.
 const PANES: u16 = 4;
 
 const COLUMNS: [Column; 10] = [
@@ -51,11 +51,11 @@ const COLUMNS: [Column; 10] = [
     Column { title: "bytes", rank: 5, least: 6, right: true, cell: bytes_missing },
     Column { title: "last 15 min", rank: 6, least: SPARKS, right: false, cell: sparks },
     Column { title: "drain", rank: 2, least: 6, right: true, cell: drain },
-    Column { title: "to go", rank: 8, least: 6, right: true, cell: to_go },
+    Column { title: "ETA", rank: 8, least: 6, right: true, cell: to_go },
     Column { title: "checked", rank: 4, least: 7, right: true, cell: checked },
 ];
 
-/// Draws the view.
+/// Draws the lag view.
 pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let table = |at: &At<'_>, inside: Rect, buf: &mut Canvas<'_>| {
         table::render(app, at.cluster, &COLUMNS, theme, inside, buf);
@@ -92,7 +92,7 @@ fn standard(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let body = explain(theme, body, buf);
     let inner = body.width.saturating_sub(2);
     let partitions = cluster.view.live_copies.len();
-    // Borders, two panes, one line of words and one of cells at least.
+    // Reserve room for the borders, the two panes, a summary line and at least one row of cells.
     let free = body.height.saturating_sub(4 + PANES + 2);
     let table = table::wanted(app).min(free).max(free.min(4));
     let strip = ring_health::rows_wanted(partitions, inner).min(1 + free - table).min(8);
@@ -100,7 +100,7 @@ fn standard(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let now = cluster.viewpoint_now(app.shown_now());
     let subject = app.node().or_else(|| app.nodes().into_iter().next());
     let each = ring_health::each(partitions, inner, strip);
-    // What the table does not need.
+    // Charts use the lines that the table does not need.
     let trends = Trends::of_lag(app, cluster);
     let charts = trends.bands(body.width, table.saturating_sub(table::wanted(app)));
     let taken: u16 = charts.iter().map(|band| band.height + 1).sum();
@@ -124,11 +124,11 @@ fn standard(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     outdated(app, body, buf);
 }
 
-/// What the two words mean: both are read wrongly easily.
+/// Draws the definitions of "lag" and "checked", which are easy to misread.
 fn explain(theme: &Theme, area: Rect, buf: &mut Canvas<'_>) -> Rect {
     let words = [
-        "lag = age of the oldest write known to be missing there; + or more, ? unknown",
-        "checked = age of its oldest last comparison that left nothing unlike",
+        "lag = age of the oldest write known to be missing (+ at least, ? unknown)",
+        "checked = time since last verified in sync (worst peer)",
     ];
     for (y, text) in (area.y..).zip(words) {
         put(buf, area, area.x, y, &shorten(text, usize::from(area.width)), theme.dim());
@@ -142,25 +142,25 @@ fn waiting_title(node: Option<&Node>) -> String {
         (Lag::Unknown, _) | (_, None) => UNKNOWN.into(),
         (_, Some(lag)) => count(lag.keys) + plus(node.lag()),
     };
-    format!("Hints waiting for {}: {keys}", shorten(&node.seen.name, 16))
+    format!("Pending hints for {}: {keys}", shorten(&node.seen.name, 16))
 }
 
-/// Since when, and how much.
+/// Describes the age of the oldest missing write and the total size of the missing writes.
 fn oldest(node: &Node, now: Millis) -> Option<(String, Level)> {
     let lag @ Lag::Since { .. } = node.lag() else { return None };
     let (age, level) = lag_cell(lag, now);
     let bytes = bytes(node.seen.lag.as_ref()?.bytes);
-    Some((format!("oldest   {age}, {bytes} in all"), level))
+    Some((format!("oldest   {age}, {bytes} total"), level))
 }
 
-/// Who keeps what for `node`, whether it gets less, and what is not known of it.
+/// Describes which nodes hold hints for `node`, the drain rate, and any gaps in that information.
 pub(crate) fn waiting(cluster: &Cluster, node: &Node, area_width: u16) -> Said {
     let mut said = Vec::new();
     let lag = node.lag();
     let told = node.seen.lag.clone().unwrap_or_default();
     let room = usize::from(area_width).saturating_sub(2);
     match keepers(cluster, node)[..] {
-        [] if lag == Lag::Nothing => said.push(("nobody keeps any".into(), Level::Ok)),
+        [] if lag == Lag::Nothing => said.push(("no pending hints".into(), Level::Ok)),
         [] => {}
         ref keepers => said.push((listed("held by  ", keepers, room), Level::Ok)),
     }
@@ -168,7 +168,7 @@ pub(crate) fn waiting(cluster: &Cluster, node: &Node, area_width: u16) -> Said {
         let (rate, eta) = (drain_text(track, lag), eta_text(track, node));
         match (rate, eta) {
             (Some(rate), Some(eta)) => {
-                let to_go = if rate.starts_with('-') { " to go" } else { "" };
+                let to_go = if rate.starts_with('-') { " left" } else { "" };
                 said.push((format!("drain    {rate}, {eta}{to_go}"), Level::Ok));
             }
             (Some(rate), None) => said.push((format!("drain    {rate}"), Level::Ok)),
@@ -177,19 +177,20 @@ pub(crate) fn waiting(cluster: &Cluster, node: &Node, area_width: u16) -> Said {
     }
     if !told.unheard.is_empty() {
         let names = shorten(&told.unheard.join(" "), room.saturating_sub(10));
-        said.push((format!("? unheard {names}, may keep more"), Level::Unknown));
+        said.push((format!("? no reply from {names}"), Level::Unknown));
     }
     if told.more {
-        said.push((format!("{} more is missing than is kept", sign(Level::Warn)), Level::Warn));
+        said.push((format!("{} some missing writes have no hint", sign(Level::Warn)), Level::Warn));
     }
     if told.differing > 0 {
-        let text = format!("{} {} keys unlike after comparing", sign(Level::Warn), told.differing);
+        let text = format!("{} {} keys still divergent", sign(Level::Warn), told.differing);
         said.push((text, Level::Warn));
     }
     said
 }
 
-/// `n12 2.2k`: who keeps how many for `node`, the most first; with `?` as last heard.
+/// Returns the nodes that hold hints for `node` with their counts, such as `n12 2.2k`, largest
+/// first. A `?` marks the last known count of a node that is not up.
 fn keepers(cluster: &Cluster, node: &Node) -> Vec<String> {
     let kept = |keeper: &Node| -> Option<(u64, String)> {
         let stats = keeper.seen.stats.as_ref()?;
@@ -203,7 +204,7 @@ fn keepers(cluster: &Cluster, node: &Node) -> Vec<String> {
     keepers.into_iter().map(|(_, text)| text).collect()
 }
 
-/// As many as fit, and how many more there are.
+/// Joins as many items as fit after `label`, and appends the number of omitted items.
 pub(crate) fn listed(label: &str, items: &[String], room: usize) -> String {
     let mut text = label.to_owned();
     for (at, item) in items.iter().enumerate() {
@@ -218,33 +219,33 @@ pub(crate) fn listed(label: &str, items: &[String], room: usize) -> String {
     text
 }
 
-/// When nodes were last level, who compares now, and what that found.
+/// Describes the anti-entropy status: the oldest check, the running rounds and their results.
 fn comparing(app: &App, cluster: &Cluster, now: Millis, area_width: u16) -> Said {
     let room = usize::from(area_width).saturating_sub(2);
     let oldest = cluster.nodes.iter().filter_map(|node| Some((node.checked_at()?, node)));
     let matched = match oldest.min_by_key(|(at, _)| *at) {
         Some((at, node)) => {
             let age = duration(now.saturating_sub(at));
-            format!("oldest match  {} {age} ago", node.seen.name)
+            format!("oldest check  {} {age} ago", node.seen.name)
         }
-        None => "oldest match  ?".into(),
+        None => "oldest check  ?".into(),
     };
     let never: Vec<&Node> = cluster.nodes.iter().filter(|it| it.checked_at().is_none()).collect();
     let matched = match never[..] {
         [] => matched,
         [node] => format!("{matched}; {} ?", node.seen.name),
         _ if never.len() == cluster.nodes.len() => matched,
-        _ => format!("{matched}; ? of {}", never.len()),
+        _ => format!("{matched}; {} unknown", never.len()),
     };
     let mut said = vec![(matched, Level::Ok)];
     let Some(rounds) = cluster.repair(app.shown_now()).map(Rounds::of) else {
-        said.push(("comparing     ? not told yet".into(), Level::Unknown));
+        said.push(("running       ? waiting for status".into(), Level::Unknown));
         return said;
     };
     let running: Vec<String> = rounds.running.iter().map(|(a, b)| format!("{a}~{b}")).collect();
     said.push(match running[..] {
-        [] => ("comparing     none now".into(), Level::Ok),
-        ref running => (listed("comparing     ", running, room), Level::Ok),
+        [] => ("running       none".into(), Level::Ok),
+        ref running => (listed("running       ", running, room), Level::Ok),
     });
     said.push((format!("last rounds   {} keys repaired", count(rounds.repaired_last)), Level::Ok));
     said.push(match rounds.failed {
@@ -271,13 +272,13 @@ fn strip_title(each: usize, room: usize) -> String {
     if width(&full) <= room { full } else { what }
 }
 
-/// A cell for each partition or some, and what is the matter in words.
+/// Draws one cell per partition or group of partitions, followed by a summary line.
 fn strip_of(app: &App, cluster: &Cluster, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let now = cluster.viewpoint_now(app.shown_now());
     let shown = app.shown_now();
     let (Some(reply), Some(lags)) = (cluster.partitions(shown), cluster.partition_lags(shown))
     else {
-        put(buf, area, area.x + 1, area.y, "? who lacks what where is not told yet", theme.dim());
+        put(buf, area, area.x + 1, area.y, "? waiting for per-partition lag", theme.dim());
         return;
     };
     let cells = Rect { height: area.height.saturating_sub(1), ..area };
@@ -290,11 +291,11 @@ fn strip_of(app: &App, cluster: &Cluster, theme: &Theme, area: Rect, buf: &mut C
         Lag::Unknown => (behind, unknown + 1),
         Lag::Nothing => (behind, unknown),
     });
-    let mut text = format!("a copy lags in {behind}/{} partitions", lags.len());
+    let mut text = format!("{behind}/{} partitions lagging", lags.len());
     if unknown > 0 {
-        text += &format!(", not known of {unknown} more");
+        text += &format!(", {unknown} unknown");
     }
-    // Of several the first.
+    // Reversed so that the first partition wins a tie.
     let worst = reply.partitions.iter().zip(lags).rev().max_by_key(|(_, lag)| lag.badness(now));
     let worst = worst.and_then(|(it, _)| Some((it.partition, worst_of(it, now)?)));
     if let Some((partition, (lag @ Lag::Since { .. }, node))) = worst {
@@ -316,7 +317,7 @@ fn glyph(lag: Lag, now: Millis, theme: &Theme) -> (&'static str, Style) {
         (_, Level::Warn) => "!",
         _ => "o",
     };
-    // Beside what is known it steps back.
+    // Dim unknown values so that known ones stand out.
     (sign, if level == Level::Unknown { theme.dim() } else { theme.level(level) })
 }
 
@@ -324,16 +325,16 @@ fn glyph(lag: Lag, now: Millis, theme: &Theme) -> (&'static str, Style) {
 
 fn state(node: &Node, _: &At<'_>) -> (String, Level) {
     let (word, level) = match node.state() {
-        NodeState::Up if node.lost_data() => ("up, no vote", Level::Warn),
+        NodeState::Up if node.lost_data() => ("up, syncing", Level::Warn),
         NodeState::Up => ("up", Level::Ok),
         NodeState::Down => ("down", Level::Critical),
         NodeState::Suspect => ("suspect", Level::Warn),
-        NodeState::Unknown | NodeState::Unspecified => ("unheard", Level::Unknown),
+        NodeState::Unknown | NodeState::Unspecified => ("unknown", Level::Unknown),
     };
     (format!("{} {word}", sign(level)), level)
 }
 
-/// `+` behind what is so much or more.
+/// Returns `+` if the lag is only a lower bound.
 fn plus(lag: Lag) -> &'static str {
     if matches!(lag, Lag::Since { more: true, .. }) { "+" } else { "" }
 }
@@ -355,7 +356,7 @@ fn bytes_missing(node: &Node, _: &At<'_>) -> (String, Level) {
     (text, Level::Ok)
 }
 
-/// How lag went lately, relative to the most; blank where it was not known.
+/// Returns a sparkline of recent lag, scaled to its maximum. Periods without data are blank.
 pub(crate) fn sparks(node: &Node, at: &At<'_>) -> (String, Level) {
     let end = at.cluster.view.observed_at_ms;
     let slices = at.cluster.lag_track(node).map(|track| track.slices(end, SPARKS));
@@ -378,7 +379,7 @@ fn to_go(node: &Node, at: &At<'_>) -> (String, Level) {
     (eta.unwrap_or_default(), Level::Ok)
 }
 
-/// `-40/s`, with `+` if it lacks more and more.
+/// Formats the drain rate, such as `-40/s`. A `+` means that the backlog is growing.
 fn drain_text(track: &LagTrack, lag: Lag) -> Option<String> {
     let Lag::Since { .. } = lag else { return None };
     let by = track.drain()?;
@@ -386,14 +387,14 @@ fn drain_text(track: &LagTrack, lag: Lag) -> Option<String> {
     Some(if by == 0.0 { "0/s".into() } else { format!("{sign}{}/s", rate(by.abs())) })
 }
 
-/// How long until nothing is missing at the rate of the last seconds, or a word why it will not be.
+/// Estimates the time until the node catches up at the recent rate, or says why it will not.
 fn eta_text(track: &LagTrack, node: &Node) -> Option<String> {
     let Lag::Since { .. } = node.lag() else { return None };
     let by = track.drain()?;
     let keys = node.seen.lag.as_ref()?.keys as f64;
     Some(match by {
-        by if by > 0.0 => "grows".into(),
+        by if by > 0.0 => "growing".into(),
         by if by < 0.0 => duration((keys / -by * 1000.0) as Millis),
-        _ => "stands".into(),
+        _ => "stalled".into(),
     })
 }

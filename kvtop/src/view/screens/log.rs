@@ -13,7 +13,7 @@ use crate::view::widgets::frame::Band;
 use crate::view::widgets::table::At;
 use ratatui_core::layout::Rect;
 
-/// Draws the view.
+/// Draws the log view.
 pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let list = |at: &At<'_>, inside: Rect, buf: &mut Canvas<'_>| {
         entries(app, at, theme, inside, buf);
@@ -38,23 +38,23 @@ fn title(app: &App) -> String {
     let all = app.cluster().map_or(0, |cluster| cluster.log.newest().count());
     let whose = whose(app);
     match app.filter.is_empty() {
-        true => format!("{all} events of {whose}; click one to see the cluster as it was"),
+        true => format!("{all} events from {whose}; click one to jump to its time"),
         false => {
-            format!("{} of {all} events of {whose} for /{}", app.events().len(), app.filter.text())
+            format!("{} of {all} events from {whose} matching /{}", app.events().len(), app.filter.text())
         }
     }
 }
 
-/// Who told of them: an older kvd tells only its own.
+/// Describes which nodes the events come from. An older kvd reports only its own events.
 fn whose(app: &App) -> String {
     let Some(cluster) = app.cluster() else { return UNKNOWN.into() };
     match cluster.log.told() {
         Some(Told { heard: 1.., unheard }) => match unheard.as_slice() {
             [] => "all nodes".into(),
-            [(one, _)] => format!("all nodes but {one}"),
-            more => format!("all nodes but {}", more.len()),
+            [(one, _)] => format!("all nodes except {one}"),
+            more => format!("all but {} nodes", more.len()),
         },
-        _ => format!("{} alone", cluster.view.viewpoint),
+        _ => format!("{} only", cluster.view.viewpoint),
     }
 }
 
@@ -66,11 +66,11 @@ fn last_words(app: &App, at: &At<'_>) -> Said {
     app.events().iter().map(line).collect()
 }
 
-/// As many as there are lines, from the one that was scrolled to.
+/// Draws as many entries as fit, starting at the scroll offset.
 fn entries(app: &App, at: &At<'_>, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let events = app.events();
     if events.is_empty() {
-        put(buf, area, area.x + 1, area.y, "nothing that is known", theme.dim());
+        put(buf, area, area.x + 1, area.y, "no events", theme.dim());
     }
     for (y, entry) in (area.y..area.bottom()).zip(events.iter().skip(app.events_from)) {
         let age = format!("{} ago", duration(at.now.saturating_sub(entry.at_ms)));

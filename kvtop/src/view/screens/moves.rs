@@ -15,18 +15,18 @@ use proto::v1::{MoveNode, MovePair, Moving, Op, OpState, OpSummary, Stuck};
 use ratatui_core::layout::Rect;
 use ratatui_core::style::Style;
 
-/// Columns of the bar of one copy.
+/// Width of the progress bar for one replica transfer.
 const BAR: usize = 6;
 
-/// Columns of a state. Why a pair is stuck stands in full among what is stuck.
+/// Maximum width of the state column. The queue pane shows the full reason for a stuck transfer.
 const WORDS_MAX: usize = 25;
 
-/// Who did it is told only beside so many columns of what.
+/// The operator is shown only if this many columns remain for the operation's description.
 const WHAT_LEAST: usize = 16;
 
 const PAIRS: [Column<Pair>; 6] = [
     Column { title: "from → to", rank: 0, least: 9, right: false, cell: who },
-    Column { title: "copies", rank: 1, least: 6, right: true, cell: copies },
+    Column { title: "moved", rank: 1, least: 6, right: true, cell: copies },
     Column { title: "done/total", rank: 4, least: 10, right: true, cell: amount },
     Column { title: "rate", rank: 2, least: 8, right: true, cell: pace },
     Column { title: "ETA", rank: 3, least: 6, right: true, cell: to_go },
@@ -42,7 +42,7 @@ const ENDED: [Column<Op>; 6] = [
         cell: |op, _| (op.id.clone(), Level::Ok),
     },
     Column {
-        title: "what",
+        title: "change",
         rank: 0,
         least: 12,
         right: false,
@@ -66,7 +66,7 @@ const ENDED: [Column<Op>; 6] = [
     },
 ];
 
-/// Draws the view.
+/// Draws the moves view.
 pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     match Room::of(area) {
         Room::Tiny => chrome::tiny(app, theme, area, buf, glance),
@@ -94,8 +94,8 @@ pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>)
     }
 }
 
-/// The operations under way in a line, as every view of the cluster tells them; `None`: there are
-/// none.
+/// Returns a one-line summary of the running operations, based on the cluster sample, or `None` if
+/// there are none.
 pub(crate) fn summary(cluster: &Cluster, now: Millis, room: usize) -> Option<String> {
     let op = cluster.view.ops.first()?;
     let mut parts = vec![format!("{MOVING} {}", op.id), summary_amount(op)];
@@ -123,10 +123,10 @@ pub(crate) fn summary(cluster: &Cluster, now: Millis, room: usize) -> Option<Str
 
 fn summary_amount(op: &OpSummary) -> String {
     let percent = (summary_progress(op).unwrap_or(0.0) * 100.0) as u64;
-    format!("{percent}% {}/{} copies", op.copies_done, op.copies_total)
+    format!("{percent}% {}/{} replicas", op.copies_done, op.copies_total)
 }
 
-/// The state of an operation as a word.
+/// Returns the name of an operation state.
 pub fn op_word(state: OpState) -> &'static str {
     match state {
         OpState::Running => "running",
@@ -137,27 +137,27 @@ pub fn op_word(state: OpState) -> &'static str {
     }
 }
 
-/// The most that fits into a corner.
+/// Returns the summary lines for a tiny terminal.
 fn glance(at: &At<'_>) -> Said {
     let Some(moves) = at.cluster.moves(at.shown) else {
         return match at.cluster.view.ops.first() {
             Some(op) => vec![(summary_amount(op), Level::Ok)],
-            None => vec![("nothing moves".into(), Level::Ok)],
+            None => vec![("no transfers".into(), Level::Ok)],
         };
     };
     let Some(op) = moves.under_way().next() else {
-        return vec![("nothing moves".into(), Level::Ok)];
+        return vec![("no transfers".into(), Level::Ok)];
     };
     let mut said = vec![
         (format!("{MOVING} {}", op.id), Level::Ok),
-        (format!("{} {}/{} copies", percent(op), op.copies_done, op.copies_total), Level::Ok),
+        (format!("{} {}/{} replicas", percent(op), op.copies_done, op.copies_total), Level::Ok),
     ];
     said.extend(stuck_in_short(op));
     said.push((eta(op), Level::Ok));
     said
 }
 
-/// All of it in lines, where there is no room for panes.
+/// Draws the view as plain lines, for terminals that are too small for panes.
 fn in_words(at: &At<'_>, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let Some((moves, op)) =
         at.cluster.moves(at.shown).and_then(|moves| Some((moves, moves.under_way().next()?)))
@@ -178,40 +178,40 @@ fn in_words(at: &At<'_>, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
         .draw(at, theme, rest, buf);
 }
 
-/// Why there is nothing to draw.
+/// Returns the message shown when there are no details of a running operation.
 fn nothing(at: &At<'_>) -> Said {
     match (at.cluster.moves(at.shown), at.cluster.view.ops.is_empty()) {
-        (Some(_), _) => vec![(format!("{} nothing moves", sign(Level::Ok)), Level::Ok)],
-        (None, true) => vec![("nothing moves, as far as the viewpoint knows".into(), Level::Ok)],
+        (Some(_), _) => vec![(format!("{} no operation in progress", sign(Level::Ok)), Level::Ok)],
+        (None, true) => vec![("no known operation in progress".into(), Level::Ok)],
         (None, false) => {
             let now = at.now;
             let told = summary(at.cluster, now, 200).unwrap_or_default();
-            vec![(told, Level::Ok), ("? how it goes is not told yet".into(), Level::Unknown)]
+            vec![(told, Level::Ok), ("? waiting for progress details".into(), Level::Unknown)]
         }
     }
 }
 
 fn still(app: &App, at: &At<'_>, theme: &Theme, body: Rect, buf: &mut Canvas<'_>) {
     let mut said = nothing(at);
-    said.push(("to change something: kvctl help".into(), Level::Ok));
+    said.push(("to start an operation, see: kvctl help".into(), Level::Ok));
     let shown = said.len() as u16;
     for (y, (text, level)) in (body.y..).zip(&said) {
         put(buf, body, body.x, y, &shorten(text, usize::from(body.width)), theme.level(*level));
     }
     let rest = below(body, shown);
-    let bands = [Band::one("Ended, the last first", rest.height.saturating_sub(2))];
+    let bands = [Band::one("Finished operations, newest first", rest.height.saturating_sub(2))];
     let inside = boxes(app, &bands, true, rest, theme, buf);
     ended_ops(at, theme, inside[0], buf);
 }
 
 fn ended_ops(at: &At<'_>, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let Some(moves) = at.cluster.moves(at.shown) else {
-        put(buf, area, area.x + 1, area.y, "? what was is not told yet", theme.dim());
+        put(buf, area, area.x + 1, area.y, "? waiting for operation history", theme.dim());
         return;
     };
     let ended: Vec<Op> = moves.ended().into_iter().take(64).cloned().collect();
     if ended.is_empty() {
-        put(buf, area, area.x + 1, area.y, "none that the cluster remembers", theme.dim());
+        put(buf, area, area.x + 1, area.y, "no finished operations on record", theme.dim());
         return;
     }
     List { rows: &ended, from: 0, chosen: None, what: "operations", columns: &ENDED }
@@ -235,12 +235,12 @@ fn running(
     let queue = [queue(op), obstacles].concat();
     let heights = heights(rest.height, rows.len(), shares.len(), queue.len(), moves.ended().len());
     let mut bands = vec![
-        Band::one("Moves by pair", heights[0]),
-        Band::one("Share of copies: before, now, after", heights[1]),
-        Band::one(format!("Waiting in queue: {waiting} copies"), heights[2]),
+        Band::one("Transfers by node pair", heights[0]),
+        Band::one("Share of replicas: before, now, after", heights[1]),
+        Band::one(format!("Queue: {waiting} replicas pending"), heights[2]),
     ];
     if heights[3] > 0 {
-        bands.push(Band::one("Ended, the last first", heights[3]));
+        bands.push(Band::one("Finished operations, newest first", heights[3]));
     }
     let inside = boxes(app, &bands, true, rest, theme, buf);
     List { rows: &rows, from: app.moves_from, chosen: None, what: "pairs", columns: &PAIRS }
@@ -252,23 +252,23 @@ fn running(
     }
 }
 
-/// Lines of pairs, of shares, of the queue and of what ended, together with their borders `all`.
+/// Divides `all` lines, including borders, among the transfer, share, queue and history panes.
 fn heights(all: u16, pairs: usize, shares: usize, queue: usize, ended: usize) -> [u16; 4] {
     let wanted = |lines: usize| u16::try_from(lines).unwrap_or(u16::MAX);
     let with_ended = ended > 0 && all >= 28;
     let free = all.saturating_sub(if with_ended { 5 } else { 4 });
     let last = if with_ended { wanted(ended + 1).min(6) } else { 0 };
     let free = free - last;
-    // What is stuck comes first, then who gains; pairs take what is left.
+    // The queue has priority because it lists stuck transfers, then the shares. Pairs get the rest.
     let queue = wanted(queue).clamp(1, (free / 3).max(1));
     let shares = wanted(shares).clamp(1, (free / 4).max(1));
     let rest = free.saturating_sub(queue + shares);
-    // What pairs do not need, the queue may have: it is what people wait for.
+    // Give lines that the pairs do not need to the queue, which operators care about most.
     let spare = rest.saturating_sub(wanted(pairs).saturating_add(1).max(4));
     [rest - spare, shares, queue + spare, last]
 }
 
-/// What it is, how far, how fast.
+/// Draws the operation's title, progress bar and rate, and returns the remaining area.
 fn head(
     moves: &Moves,
     op: &Op,
@@ -292,14 +292,15 @@ fn head(
     let others = moves.under_way().count() - 1;
     let others = match others {
         0 => String::new(),
-        others => format!("   {others} more under way"),
+        others => format!("   {others} more in progress"),
     };
     let room = room.saturating_sub(width(&others));
     put(buf, body, body.x, y + 1, &(speed(op, room) + &others), Style::new());
     below(body, y + 2 - body.y)
 }
 
-/// `op-7f3a  + n13 zone a, ..  by alice  running 16m48s  1 stuck`: what it does is shortened first.
+/// Formats the title, such as `op-7f3a  + n13 zone a, ..  by alice  running 16m48s  1 stuck`. The
+/// description is truncated first.
 fn title(op: &Op, at: &At<'_>, room: usize) -> Said {
     let age = duration(at.now.saturating_sub(op.at_ms));
     let mut tail = format!("  {} {age}", op_word(op.state()));
@@ -337,8 +338,8 @@ fn what(op: &Op, room: usize) -> String {
 fn stuck_in_short(op: &Op) -> Option<(String, Level)> {
     let words = match (op.needs_attention, stuck_count(op)) {
         (false, 0) => return None,
-        (true, 0) => "stands still".to_owned(),
-        (true, stuck) => format!("{stuck} stuck, stands still"),
+        (true, 0) => "stalled".to_owned(),
+        (true, stuck) => format!("{stuck} stuck, stalled"),
         (false, stuck) => format!("{stuck} stuck"),
     };
     let level = if op.needs_attention { Level::Critical } else { Level::Warn };
@@ -349,14 +350,14 @@ fn percent(op: &Op) -> String {
     format!("{}%", (progress(op) * 100.0) as u64)
 }
 
-/// `48/77 copies  57.1/91.6GiB`.
+/// Formats the progress counts, such as `48/77 replicas  57.1/91.6GiB`.
 fn amounts(op: &Op) -> String {
     match (op.copies_total, op.transitions_total) {
-        (0, 0) => "no copies".into(),
+        (0, 0) => "nothing to transfer".into(),
         (0, total) => format!("{}/{total} partitions", op.transitions_closed),
         (total, _) => {
             format!(
-                "{}/{total} copies  {}",
+                "{}/{total} replicas  {}",
                 op.copies_done,
                 bytes_of(op.bytes_done, op.bytes_total)
             )
@@ -364,11 +365,12 @@ fn amounts(op: &Op) -> String {
     }
 }
 
-/// How fast, what for, how long: as much as there is room for.
+/// Formats the transfer rate, rate limit, ETA and transition counts, omitting parts that do not
+/// fit.
 fn speed(op: &Op, room: usize) -> String {
     let bound = match op.throttle {
-        0 => "no bound".to_owned(),
-        throttle => format!("each node at most {}/s", bytes(throttle)),
+        0 => "no limit".to_owned(),
+        throttle => format!("limit {}/s per node", bytes(throttle)),
     };
     let parts = [
         format!("{}/s, {bound}", bytes(op.bytes_per_second)),
@@ -400,7 +402,7 @@ fn eta(op: &Op) -> String {
     }
 }
 
-/// Who gains and loses, the most first, as many in a line as fit.
+/// Lists the nodes whose share changes, largest change first, with as many per line as fit.
 fn shares(op: &Op, at: &At<'_>, room: usize) -> Said {
     let mut changing: Vec<&MoveNode> = op.nodes.iter().filter(|node| is_changing(node)).collect();
     let by = |node: &MoveNode| (node.share_after - node.share_before).abs();
@@ -422,33 +424,33 @@ fn shares(op: &Op, at: &At<'_>, room: usize) -> Said {
     cells.chunks(per_line).map(line).collect()
 }
 
-/// The last line tells how many there are besides, if there are.
+/// Truncates the share list to `height` lines, using the last line to report how many were omitted.
 fn shares_shown(mut shares: Said, height: u16) -> Said {
     let height = usize::from(height);
     if shares.len() > height && height > 1 {
         let hidden = shares.len() + 1 - height;
         shares.truncate(height - 1);
-        shares.push((format!("… {hidden} more lines of nodes"), Level::Ok));
+        shares.push((format!("… {hidden} more lines"), Level::Ok));
     }
     shares
 }
 
-/// What waits, and how to do something about it.
+/// Returns a line with the number of active transfers and a relevant kvctl command.
 fn queue(op: &Op) -> Said {
     let begun: usize = op.pairs.iter().map(|pair| pair.moving.len()).sum();
     let command = match op.state() {
         OpState::Paused => format!("kvctl ops resume {}", op.id),
         _ => format!("kvctl ops show {}", op.id),
     };
-    vec![(format!("in parallel {begun}   {command}"), Level::Ok)]
+    vec![(format!("{begun} transfers active   {command}"), Level::Ok)]
 }
 
-/// Everything that keeps it from getting on, a line each.
+/// Returns one line for each condition that blocks the operation.
 fn obstacles(op: &Op, at: &At<'_>) -> Said {
     let mut said: Said = Vec::new();
     if op.state() == OpState::Paused {
         said.push((
-            format!("{} paused: nothing moves until it is resumed", sign(Level::Warn)),
+            format!("{} paused: no data is transferred until the operation is resumed", sign(Level::Warn)),
             Level::Warn,
         ));
     }
@@ -456,12 +458,13 @@ fn obstacles(op: &Op, at: &At<'_>) -> Said {
         |it: &Stuck| (format!("{} {}", sign(Level::Warn), stuck_words(it, at.now)), Level::Warn);
     said.extend(op.stuck.iter().map(line));
     if !op.unheard.is_empty() {
-        said.push((format!("? not heard: {}", op.unheard.join(" ")), Level::Unknown));
+        said.push((format!("? no reply from {}", op.unheard.join(" ")), Level::Unknown));
     }
     said
 }
 
-/// `stuck 1m40s default #30 n12 → n15 sync: disk queue full, and 2 more`.
+/// Formats a stuck transfer, such as `stuck 1m40s default #30 n12 → n15 sync: disk queue full, and
+/// 2 more`.
 fn stuck_words(it: &Stuck, now: Millis) -> String {
     let since = match it.since_ms {
         0 => String::new(),
@@ -471,7 +474,7 @@ fn stuck_words(it: &Stuck, now: Millis) -> String {
         "" => it.node.clone(),
         from => format!("{from} → {}", it.node),
     };
-    let why = if it.why.is_empty() { "no reason is known" } else { &it.why };
+    let why = if it.why.is_empty() { "reason unknown" } else { &it.why };
     let more = match it.more {
         0 => String::new(),
         more => format!(", and {more} more"),
@@ -481,22 +484,22 @@ fn stuck_words(it: &Stuck, now: Millis) -> String {
 
 // === pairs ===
 
-/// Who gives whom, and how fast.
+/// A table row for the transfers from one node to another.
 struct Pair {
     pair: MovePair,
     rate: Option<f64>,
-    /// What is stuck between them.
+    /// The time since which a transfer between the two nodes has been stuck.
     stuck_since: Option<Millis>,
 }
 
 impl Pair {
-    /// Done, or not begun: there is no rate to speak of.
+    /// Returns whether the pair is finished or has not started, in which case it has no rate.
     fn is_idle(&self) -> bool {
         is_there(&self.pair) || self.pair.why.is_empty() && self.pair.moving.is_empty()
     }
 }
 
-/// What is stuck first, then what moves, what waits, what is done.
+/// Returns the table rows, ordered by state: stuck, active, queued, then finished.
 fn pairs(moves: &Moves, op: &Op) -> Vec<Pair> {
     let stuck_since = |pair: &MovePair| {
         let stuck = op.stuck.iter().find(|it| it.node == pair.to && it.from == pair.from);
@@ -563,14 +566,14 @@ fn state(row: &Pair, at: &At<'_>) -> (String, Level) {
         return (shorten(&text, WORDS_MAX), Level::Warn);
     }
     let text = match row.pair.moving[..] {
-        [] => "waits".into(),
+        [] => "queued".into(),
         [ref one] => moving_words(one),
         [ref first, ref more @ ..] => format!("{} +{}", moving_words(first), more.len()),
     };
     (text, Level::Ok)
 }
 
-/// `#77 ████░░ 68%`.
+/// Formats the progress of one partition, such as `#77 ████░░ 68%`.
 fn moving_words(moving: &Moving) -> String {
     let ratio = moving.progress_ratio.clamp(0.0, 1.0);
     let full = (ratio * BAR as f64) as usize;
@@ -581,7 +584,7 @@ fn moving_words(moving: &Moving) -> String {
     }
 }
 
-// === what was ===
+// === finished operations ===
 
 fn ended(op: &Op, at: &At<'_>) -> (String, Level) {
     const DAY: Millis = 86_400_000;

@@ -16,10 +16,10 @@ use proto::v1::NodeState;
 use ratatui_core::layout::Rect;
 use ratatui_core::style::Style;
 
-/// Lines of each pair of panes.
+/// Height of each row of panes, in lines.
 const PANES: u16 = 5;
 
-/// From so many columns on there are charts, and so many lines of the log stay.
+/// The minimum width for showing charts, and the number of log lines kept when they are shown.
 const CHARTS_WIDTH: u16 = 100;
 const EVENTS: u16 = 4;
 
@@ -55,7 +55,7 @@ pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>)
     }
 }
 
-/// Its state and lag in a line each.
+/// Returns one line for the node's state and one for its lag.
 fn glance(node: &Node, at: &At<'_>, area_width: u16) -> Said {
     let (state, level) = state(node, at.now);
     let (lag, lag_level) = lag_cell(node.lag(), at.now);
@@ -82,7 +82,7 @@ fn standard(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let free = rest.height.saturating_sub(4 + PANES);
     let below_panes = PANES.max(copies.len().min(8) as u16).min(free);
     let events = free - below_panes;
-    // What else there is room for, when the log has some lines.
+    // Charts use the space that remains after reserving a few lines for the log.
     let trends = Trends::of_node(app, cluster, node);
     let charts = match rest.width >= CHARTS_WIDTH {
         true => trends.bands(rest.width, events.saturating_sub(EVENTS)),
@@ -90,11 +90,11 @@ fn standard(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     };
     let taken: u16 = charts.iter().map(|band| band.height + 1).sum();
     let mut bands = vec![
-        Band::two("Seen by peers (who thinks what)", load_title(node, now), PANES),
+        Band::two("State as seen by peers", load_title(node, now), PANES),
         Band::two(copies_title(node), "Lag", below_panes),
     ];
     bands.extend(charts);
-    bands.push(Band::one(format!("Log, where it names {}", node.seen.name), events - taken));
+    bands.push(Band::one(format!("Events that mention {}", node.seen.name), events - taken));
     let inside = boxes(app, &bands, true, rest, theme, buf);
     lines(&seen_by(node, inside[0].width), theme, inside[0], buf);
     lines(&load(node, now), theme, inside[1], buf);
@@ -106,7 +106,7 @@ fn standard(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     outdated(app, body, buf);
 }
 
-/// Which node, as much as there is room for.
+/// Returns the node's name, followed by as many identifying details as fit.
 fn title_line(node: &Node, room: u16) -> Said {
     let seen = &node.seen;
     let uid = proto::format::hex(node.uid.get(..4).unwrap_or(&node.uid));
@@ -126,7 +126,8 @@ fn title_line(node: &Node, room: u16) -> Said {
     vec![(text, Level::Ok)]
 }
 
-/// Its state, since when and why; and whether it votes.
+/// Describes the node's state, its duration and cause, and whether the node is excluded from read
+/// quorums.
 fn whole(node: &Node, now: Millis) -> Said {
     let (text, level) = state(node, now);
     let since = match node.state() {
@@ -136,7 +137,7 @@ fn whole(node: &Node, now: Millis) -> Said {
     let text = match node.state() {
         NodeState::Up if node.lost_data() => {
             let sign = sign(level);
-            format!("{sign} up for {since}, no vote in gets until it is level again: it lost data")
+            format!("{sign} up for {since}; lost data, excluded from read quorums until in sync")
         }
         NodeState::Up if !node.is_passing() && !node.seen.draining => format!("{text} for {since}"),
         NodeState::Up => format!("{text}; up for {since}"),
@@ -147,37 +148,38 @@ fn whole(node: &Node, now: Millis) -> Said {
     vec![(format!("{text}{why}{}", node.seen.why), level)]
 }
 
-/// What would become of requests without it.
+/// Describes the effect on requests of stopping the node.
 fn if_stopped(node: &Node, at: &At<'_>, room: u16) -> Said {
     let room = usize::from(room).saturating_sub(2);
     let Some(safety) = at.cluster.safety(&node.seen.name, at.shown) else {
-        return vec![("stop it?  ? not told yet".into(), Level::Unknown)];
+        return vec![("safe to stop?  ? waiting for data".into(), Level::Unknown)];
     };
     if safety.down {
-        return Vec::new(); // the verdict tells what that means
+        return Vec::new(); // The health summary already describes the impact.
     }
     if safety.safe {
-        let text = "stop it?  yes: requests go on without it";
+        let text = "safe to stop?  yes, quorums are kept";
         return vec![(shorten(text, room), Level::Ok)];
     }
     let count = match safety.partitions {
-        1 => "1 partition has".to_owned(),
-        many => format!("{many} partitions have"),
+        1 => "1 partition".to_owned(),
+        many => format!("{many} partitions"),
     };
     let text = format!(
-        "stop it?  {} no: without it {count} fewer replicas than R or W, in {}",
+        "safe to stop?  {} no, {count} would fall below R or W in {}",
         sign(Level::Warn),
         safety.keyspaces.join(" ")
     );
     let mut said = vec![(shorten(&text, room), Level::Warn)];
     let thin = thin_partitions(node, at);
     if !thin.is_empty() {
-        said.push((listed("          which    ", &thin, room), Level::Ok));
+        said.push((listed("   partitions  ", &thin, room), Level::Ok));
     }
     said
 }
 
-/// Those partitions of keyspace "default", as far as it was told who holds them.
+/// Returns the partitions of the keyspace "default" that would lose quorum without the node. Empty
+/// if the replica status is not available.
 fn thin_partitions(node: &Node, at: &At<'_>) -> Vec<String> {
     let quorum = at.cluster.quorum();
     let told = at.cluster.partitions(at.shown).zip(quorum);
@@ -185,13 +187,13 @@ fn thin_partitions(node: &Node, at: &At<'_>) -> Vec<String> {
     thin.into_iter().flatten().map(|partition| format!("#{partition}")).collect()
 }
 
-/// What matters most, a line each, where there is no room for panes.
+/// Returns the node's key figures, one per line, for terminals that are too small for panes.
 fn facts(node: &Node, at: &At<'_>) -> Said {
     let now = at.now;
     let ((lag, level), (checked, checked_level)) = (lag_cell(node.lag(), now), checked(node, at));
     let keys = node.seen.lag.as_ref().filter(|lag| lag.keys > 0);
     let missing = keys.map(|lag| format!(", {} keys, {}", count(lag.keys), bytes(lag.bytes)));
-    let copies = format!("copies   {}, share {}", node.seen.copies, percent(node.seen.share_ratio));
+    let copies = format!("replicas {}, share {}", node.seen.copies, percent(node.seen.share_ratio));
     let mut said = vec![
         (format!("lag      {lag}{}", missing.unwrap_or_default()), level),
         (format!("checked  {checked}{}", ago(&checked)), checked_level),
@@ -205,16 +207,16 @@ fn ago(age: &str) -> &'static str {
     if age == UNKNOWN { "" } else { " ago" }
 }
 
-/// Who thinks what of it.
+/// Lists the node's peers, grouped by the state in which they see it.
 fn seen_by(node: &Node, area_width: u16) -> Said {
     if node.seen.seen_by.is_empty() {
-        return vec![("(not told)".into(), Level::Unknown)];
+        return vec![("(no reports)".into(), Level::Unknown)];
     }
     let words = [
         (NodeState::Down, "down", Level::Critical),
         (NodeState::Suspect, "suspect", Level::Warn),
         (NodeState::Up, "up", Level::Ok),
-        (NodeState::Unknown, "unheard", Level::Unknown),
+        (NodeState::Unknown, "unknown", Level::Unknown),
     ];
     let room = usize::from(area_width).saturating_sub(2);
     let mut said = Vec::new();
@@ -245,13 +247,14 @@ fn seen_by(node: &Node, area_width: u16) -> Said {
 fn load_title(node: &Node, now: Millis) -> String {
     let age = now.saturating_sub(node.seen.stats_at_ms);
     match &node.seen.stats {
-        None => "Load: never told".into(),
-        Some(_) if age > STATS_AGE_MAX => format!("As last told, {} ago", duration(age)),
+        None => "Load: never reported".into(),
+        Some(_) if age > STATS_AGE_MAX => format!("Load as of {} ago", duration(age)),
         Some(_) => "Load".into(),
     }
 }
 
-/// Rates are of now or not known; sizes are as last told.
+/// Describes the node's load. Rates are either current or unknown, while sizes are the last
+/// reported values.
 fn load(node: &Node, now: Millis) -> Said {
     let old = now.saturating_sub(node.seen.stats_at_ms) > STATS_AGE_MAX;
     let p99 = |micros: Option<u64>| micros.map_or_else(|| "-".into(), latency);
@@ -274,7 +277,7 @@ fn load(node: &Node, now: Millis) -> Said {
     let mark = if old { UNKNOWN } else { "" };
     if let Some(used) = node.disk_percent() {
         let free = bytes(stats.disk_free_bytes);
-        let full = if stats.disk_full { ", takes no puts" } else { "" };
+        let full = if stats.disk_full { ", rejecting writes" } else { "" };
         let text = format!("disk {used}%{mark}  {free} free{full}");
         said.push((text, node.disk_level()));
     }
@@ -282,24 +285,25 @@ fn load(node: &Node, now: Millis) -> Said {
     said.push((format!("keys {keys}{mark}  data {data}{mark}"), Level::Ok));
     let bad = match stats.bad_records {
         0 => String::new(),
-        bad => format!("  bad records {}", count(bad)),
+        bad => format!("  corrupt records {}", count(bad)),
     };
     let level = if bad.is_empty() { Level::Ok } else { Level::Warn };
     let ring = node.seen.layout.as_ref().map_or_else(|| UNKNOWN.into(), |it| it.depth.to_string());
     let differs =
         if node.ring_differs { format!(" {} differs", sign(Level::Warn)) } else { String::new() };
     said.push((
-        format!("keeps {} hints{mark}  ring {ring}{differs}{bad}", count(kept(stats))),
+        format!("hints {}{mark}  ring {ring}{differs}{bad}", count(kept(stats))),
         level,
     ));
     said
 }
 
 fn copies_title(node: &Node) -> String {
-    format!("Copies held: {}, {} of all", node.seen.copies, percent(node.seen.share_ratio))
+    format!("Replicas: {}, {} of total", node.seen.copies, percent(node.seen.share_ratio))
 }
 
-/// For each number of live copies elsewhere, how many of its partitions; empty if not told.
+/// Counts the node's partitions by number of live replicas on other nodes. Empty if the replica
+/// status is not available.
 fn copies(app: &App, cluster: &Cluster, node: &Node) -> Vec<usize> {
     let told = cluster.partitions(app.shown_now());
     told.map(|reply| live_elsewhere(reply, &node.seen.name)).unwrap_or_default()
@@ -307,7 +311,7 @@ fn copies(app: &App, cluster: &Cluster, node: &Node) -> Vec<usize> {
 
 fn draw_copies(count: &[usize], theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     if count.is_empty() {
-        let text = "? where else they are is not told yet";
+        let text = "? waiting for replica status";
         put(buf, area, area.x + 1, area.y, text, theme.dim());
         return;
     }
@@ -318,7 +322,7 @@ fn draw_copies(count: &[usize], theme: &Theme, area: Rect, buf: &mut Canvas<'_>)
         let tail = format!(" {partitions:>digits$}");
         let room = usize::from(area.width).saturating_sub(width(&head) + width(&tail) + 1);
         let full = (partitions * room).div_ceil(all).min(room);
-        // Without this node they are all there is.
+        // Without this node, only these replicas remain.
         let level = match (partitions, live) {
             (0, _) => Level::Ok,
             (_, 0) if n > 1 => Level::Critical,
@@ -348,7 +352,7 @@ fn lag(node: &Node, at: &At<'_>, area_width: u16) -> Said {
     said
 }
 
-/// What the viewpoint's log tells of it, the newest first.
+/// Returns the log entries that mention the node, newest first.
 fn timeline(cluster: &Cluster, node: &Node) -> Said {
     let entries = cluster.log.newest().filter(|entry| names(&entry.text, &node.seen.name));
     let line = |entry: &crate::state::Entry| {
@@ -357,13 +361,13 @@ fn timeline(cluster: &Cluster, node: &Node) -> Said {
     };
     let said: Said = entries.take(64).map(line).collect();
     if said.is_empty() {
-        vec![("nothing since the viewpoint started".into(), Level::Ok)]
+        vec![("no events since the connected node started".into(), Level::Ok)]
     } else {
         said
     }
 }
 
-/// Whether a text names a node: `n7` is not in `n71 down`.
+/// Returns whether `text` contains `name` as a whole word, so `n71 down` does not match `n7`.
 fn names(text: &str, name: &str) -> bool {
     let apart = |c: char| !(c.is_alphanumeric() || matches!(c, '-' | '_' | '.'));
     !name.is_empty() && text.split(apart).any(|word| word.trim_end_matches('.') == name)

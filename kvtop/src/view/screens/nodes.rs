@@ -16,10 +16,10 @@ use crate::view::widgets::table::{self, At, Column};
 use proto::v1::NodeState;
 use ratatui_core::layout::Rect;
 
-/// Names longer than this are shortened.
+/// Maximum displayed length of a name. Longer names are truncated.
 const NAME_MAX: usize = 20;
 
-/// The first so many are in the overview too.
+/// Number of leading columns that the overview also shows.
 const OVERVIEW_COLUMNS: usize = 18;
 
 const COLUMNS: [Column; 23] = [
@@ -114,14 +114,14 @@ const COLUMNS: [Column; 23] = [
         cell: |node, _| stat(node, |stats| count(stats.keys)),
     },
     Column {
-        title: "keeps",
+        title: "hints",
         rank: 16,
         least: 5,
         right: true,
         cell: |node, _| stat(node, |stats| count(kept(stats))),
     },
     Column {
-        title: "copies",
+        title: "replicas",
         rank: 17,
         least: 6,
         right: true,
@@ -153,12 +153,13 @@ const COLUMNS: [Column; 23] = [
     },
 ];
 
-/// Lines the table wants, its head included.
+/// Returns the preferred height of the table, including its header.
 pub(crate) fn wanted(app: &App) -> u16 {
     table::wanted(app) + u16::from(app.selected_row().is_some())
 }
 
-/// Draws the table into `area`; `all` its columns, as many as fit.
+/// Draws the node table into `area`. If `all` is set, every column that fits is shown rather than
+/// only the overview columns.
 pub(crate) fn render(
     app: &App,
     cluster: &Cluster,
@@ -178,7 +179,7 @@ pub(crate) fn render(
     table::render(app, cluster, columns, theme, rows, buf);
 }
 
-/// The list of nodes, with as many columns as there is room for.
+/// Draws the nodes view with as many columns as fit.
 pub(crate) fn render_list(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     match (area.width, area.height) {
         (..30, _) | (_, ..6) => return compact::tiny(app, theme, area, buf),
@@ -197,7 +198,7 @@ pub(crate) fn render_list(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas
     chrome::outdated(app, body, buf);
 }
 
-/// What is known of a node besides the columns, as much as `room` holds.
+/// Returns the detail line for the selected node, limited to `room` columns.
 fn detail(node: &Node, now: Millis, room: usize) -> String {
     let seen = &node.seen;
     let since = duration(now.saturating_sub(seen.since_ms));
@@ -206,7 +207,7 @@ fn detail(node: &Node, now: Millis, room: usize) -> String {
         if up { format!("up for {since}") } else { seen.why.clone() },
         format!("zone {}", seen.zone),
         format!("weight {}", seen.weight),
-        format!("{} copies", seen.copies),
+        format!("{} replicas", seen.copies),
         format!("kvd {}", if seen.version.is_empty() { UNKNOWN } else { &seen.version }),
     ];
     let mut text = format!("{}  {}", seen.name, seen.address);
@@ -226,7 +227,7 @@ fn disk(node: &Node, _: &At<'_>) -> (String, Level) {
 
 fn rtt(node: &Node, _: &At<'_>) -> (String, Level) {
     let text = match node.seen.latency_us {
-        _ if node.viewpoint => "itself".into(),
+        _ if node.viewpoint => "self".into(),
         0 => UNKNOWN.into(),
         _ if node.state() != NodeState::Up => UNKNOWN.into(),
         micros => latency(micros),
@@ -249,7 +250,7 @@ fn stat(node: &Node, text: fn(&proto::v1::NodeStats) -> String) -> (String, Leve
     (fresh.map_or_else(|| UNKNOWN.into(), text), Level::Ok)
 }
 
-/// `-` when there was no request to measure, which is not the same as not knowing.
+/// Formats a latency. `-` means that there were no requests to measure, as opposed to unknown.
 fn none_or(micros: Option<u64>) -> String {
     micros.map_or_else(|| "-".into(), latency)
 }

@@ -9,15 +9,15 @@ use crate::view::widgets::frame::{self, Band};
 use ratatui_core::layout::Rect;
 use ratatui_core::style::Style;
 
-/// Draws what a command printed over the whole of `area`.
+/// Draws a command's output over all of `area`.
 pub(crate) fn render(output: &Output, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     buf.cover(area);
     let framed = area.height >= 6 && area.width >= 30;
     let inside = if framed {
-        let how = output.end.as_deref().unwrap_or("runs");
+        let how = output.end.as_deref().unwrap_or("running");
         let band = [Band::one(format!("{}  {how}", output.command), area.height - 2)];
-        let keys = if output.end.is_some() { "Esc close" } else { "Esc end it" };
-        let foot = format!("{keys}  ↑↓ ←→ scroll  G last lines  : another  y copy");
+        let keys = if output.end.is_some() { "Esc close" } else { "Esc stop" };
+        let foot = format!("{keys}  ↑↓ ←→ scroll  G end  : new command  y copy");
         frame::draw(area, &band, &foot, theme, buf)[0]
     } else {
         area
@@ -28,12 +28,12 @@ pub(crate) fn render(output: &Output, theme: &Theme, area: Rect, buf: &mut Canva
         put(buf, inside, inside.x, y, &shown, Style::new());
     }
     if output.lines.is_empty() {
-        let text = if output.end.is_some() { "it printed nothing" } else { "nothing so far" };
+        let text = if output.end.is_some() { "no output" } else { "waiting for output" };
         put(buf, inside, inside.x, inside.y, text, theme.dim());
     }
 }
 
-/// Draws the command that is typed into the last line, and what its last word may become.
+/// Draws the command prompt and its completion candidates in the bottom line.
 pub(crate) fn prompt(
     line: &str,
     candidates: &[String],
@@ -43,7 +43,7 @@ pub(crate) fn prompt(
 ) {
     let room = usize::from(area.width);
     let mut typed = format!(" :{line}_");
-    // The end is what somebody looks at.
+    // Keep the end of the line visible, because that is where the user is typing.
     while width(&typed) > room && !typed.is_empty() {
         typed.remove(0);
     }

@@ -14,13 +14,13 @@ use crate::view::widgets::{event_log, request_rates, ring_health};
 use ratatui_core::layout::Rect;
 use ratatui_core::style::Style;
 
-/// Lines of the table of nodes that are worth a box: its head, a node, how many more there are.
+/// Minimum height of the node table: the header, one node and the count of omitted nodes.
 const TABLE_MIN: u16 = 3;
 
-/// Lines that charts get however many nodes there are.
+/// Number of lines reserved for charts, regardless of the number of nodes.
 const CHARTS_MIN: u16 = 5;
 
-/// From so many columns on the table has all that is known of nodes.
+/// Minimum terminal width at which the node table may show all its columns.
 const ALL_COLUMNS: u16 = 150;
 
 /// Draws the overview.
@@ -34,7 +34,7 @@ pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>)
     }
 }
 
-/// What is under way, if anything is; returns the room below.
+/// Draws a summary line of the running operations, if any, and returns the area below it.
 fn moves_line(
     app: &App,
     cluster: &Cluster,
@@ -58,7 +58,7 @@ fn one_pane(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     pane(app, cluster, theme, false, body, buf);
 }
 
-/// Rates and copies in a line each, and the table of nodes.
+/// Draws one line each for request rates and live replicas, followed by the node table.
 fn pane(
     app: &App,
     cluster: &Cluster,
@@ -113,7 +113,7 @@ fn full(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let body = moves_line(app, cluster, theme, body, buf);
     let copies = ring_health::copies_wanted(cluster).clamp(4, 8);
     let strip = ring_health::strip_wanted(cluster, body.width.saturating_sub(2)).min(8);
-    // Borders of all but the charts.
+    // Subtract the borders of all panes except the charts.
     let free = body.height.saturating_sub(4 + copies + strip);
     let table = nodes::wanted(app).min(free.saturating_sub(CHARTS_MIN)).max(TABLE_MIN);
     let trends = Trends::of_cluster(app, cluster);

@@ -15,7 +15,7 @@ use crate::view::widgets::table::{self, At, Column};
 use crate::view::widgets::trends::Trends;
 use ratatui_core::layout::Rect;
 
-/// Lines of the pictures of latency, at least and at most.
+/// Minimum and maximum height of the latency heatmaps.
 const HEAT: (u16, u16) = (5, 14);
 
 const COLUMNS: [Column; 11] = [
@@ -44,7 +44,7 @@ const COLUMNS: [Column; 11] = [
     },
 ];
 
-/// Draws the view.
+/// Draws the requests view.
 pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let title = chrome::order(app, "Requests by node", "failing first");
     let table = |at: &At<'_>, inside: Rect, buf: &mut Canvas<'_>| {
@@ -62,7 +62,7 @@ fn standard(app: &App, theme: &Theme, area: Rect, title: &str, buf: &mut Canvas<
     let Some((cluster, body)) = top(app, theme, area, true, [1, 0, 0], buf) else {
         return;
     };
-    // Borders: of the pictures, the table, and below it.
+    // Subtract the borders above the heatmaps, above the table and below the table.
     let free = body.height.saturating_sub(3);
     let heat = (free / 3).clamp(HEAT.0, HEAT.1).min(free.saturating_sub(3));
     let rest = free - heat;
@@ -71,8 +71,8 @@ fn standard(app: &App, theme: &Theme, area: Rect, title: &str, buf: &mut Canvas<
     let charts = trends.bands(body.width, rest.saturating_sub(table));
     let taken: u16 = charts.iter().map(|band| band.height + 1).sum();
     let when = when(app);
-    let of = |what: &str| format!("How slow {what} are, {when}");
-    let mut bands = vec![Band::two(of("gets"), of("puts"), heat)];
+    let of = |what: &str| format!("{what} latency, {when}");
+    let mut bands = vec![Band::two(of("Get"), of("Put"), heat)];
     bands.extend(charts);
     bands.push(Band::one(title, rest - taken));
     let inside = boxes(app, &bands, true, body, theme, buf);
@@ -126,7 +126,7 @@ fn put_p99(load: &Load) -> String {
     slow(load.put_p99())
 }
 
-/// `-` when there was no request to measure.
+/// Formats a latency, or `-` if there were no requests to measure.
 fn slow(micros: Option<u64>) -> String {
     micros.map_or_else(|| "-".into(), latency)
 }

@@ -19,23 +19,23 @@ use crate::view::widgets::table::{self, At};
 use ratatui_core::layout::Rect;
 use ratatui_core::style::Style;
 
-/// Of more nodes a ring and a list say little.
+/// Maximum cluster size for the ring and list layout, which is not informative for more nodes.
 const NODES_MAX: usize = 24;
 
-/// Lines of the ring's pane that are not ring: what its signs mean.
+/// Number of lines below the ring for its legend.
 const LEGEND: u16 = 1;
 
-/// Lines of the ring: at least those that the facts inside take.
+/// Minimum and maximum height of the ring. The minimum fits the summary drawn inside it.
 const RING_LINES: (u16, u16) = (8, 18);
 
-/// From so many columns and lines on there is room for more beside the ring, and for a picture of it.
+/// Minimum width and height for the wide layout, which adds table columns and the color diagram.
 const WIDE: u16 = 110;
 const TALL: u16 = 24;
 
-/// Cells of the ring at most: more are wider than they are worth.
+/// Maximum number of cells in the ring. More cells would take more width than they are worth.
 const CELLS_MAX: usize = 256;
 
-/// Draws the view.
+/// Draws the ring view.
 pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let table =
         |at: &At<'_>, inside: Rect, buf: &mut Canvas<'_>| nodes(app, at, theme, inside, buf);
@@ -43,7 +43,7 @@ pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>)
         Room::Tiny => chrome::tiny(app, theme, area, buf, |at| furthest(app, at)),
         Room::Brief => chrome::brief(app, theme, area, true, buf, table),
         Room::Pane => {
-            let title = chrome::order(app, "Share of copies", "least fair first");
+            let title = chrome::order(app, "Replica share", "most unbalanced first");
             chrome::pane(app, theme, area, &title, buf, table);
         }
         Room::Full => {
@@ -91,11 +91,11 @@ fn standard(app: &App, at: &At<'_>, theme: &Theme, body: Rect, buf: &mut Canvas<
     let upper = lines.max(nodes_wanted).min(free);
     let subject = subject(app);
     let name = subject.map_or("", |node| node.seen.name.as_str());
-    let shares = if is_changing(at) { "Share in %" } else { "Share of copies" };
+    let shares = if is_changing(at) { "Share in %" } else { "Replica share" };
     let bands = [
-        Band::two(format!("default: copies held by {name}, clockwise from 00"), shares, upper)
+        Band::two(format!("default: replicas on {name}, clockwise from 00"), shares, upper)
             .with_left(left),
-        Band::one(format!("Partitions where {name} holds a copy, least live first"), free - upper),
+        Band::one(format!("Partitions on {name}, fewest live replicas first"), free - upper),
     ];
     let inside = boxes(app, &bands, true, body, theme, buf);
     nodes(app, at, theme, inside[1], buf);
@@ -106,13 +106,13 @@ fn standard(app: &App, at: &At<'_>, theme: &Theme, body: Rect, buf: &mut Canvas<
     partitions(node, ring, at, theme, inside[2], buf);
 }
 
-/// The ring as a picture, and beside it the nodes and the partitions of one.
+/// Draws the ring diagram, with the node table and one node's partitions next to it.
 fn with_picture(app: &App, at: &At<'_>, theme: &Theme, body: Rect, buf: &mut Canvas<'_>) {
     let height = body.height - 2;
-    // As wide as it is high, and a line of words below.
+    // The diagram is square (a cell is twice as tall as it is wide), with a legend line below it.
     let left = (2 * (height - LEGEND)).min(body.width / 2 + 6) + 2;
-    let title = "Who holds what: inner circle first copies, next second";
-    let shares = chrome::order(app, "Nodes", "least fair first");
+    let title = "Replica placement: 1st replica innermost";
+    let shares = chrome::order(app, "Nodes", "most unbalanced first");
     let band = Band::two(title, shares, height).with_left(left);
     let inside = boxes(app, &[band], true, body, theme, buf);
     let (left, right) = (inside[0], inside[1]);
@@ -120,7 +120,7 @@ fn with_picture(app: &App, at: &At<'_>, theme: &Theme, body: Rect, buf: &mut Can
     nodes_in_colour(app, at, theme, table, buf);
     let (Some(ring), Some(node)) = (at.cluster.ring(), subject(app)) else { return };
     let rest = below(right, table.height + 1);
-    let title = format!("Partitions where {} holds a copy, least live first", node.seen.name);
+    let title = format!("Partitions on {}, fewest live replicas first", node.seen.name);
     let room = usize::from(rest.width).saturating_sub(2);
     put(buf, rest, rest.x + 1, rest.y, &shorten(&title, room), theme.bold());
     partitions(node, ring, at, theme, below(rest, 1), buf);
@@ -132,12 +132,12 @@ fn with_picture(app: &App, at: &At<'_>, theme: &Theme, body: Rect, buf: &mut Can
     };
     picture.draw(buf);
     in_the_middle(node, ring, at, theme, picture.inside(), buf);
-    let legend = "00 at the top, clockwise   full colour: selected   hatched: down";
+    let legend = "clockwise from 00 at the top   bright: selected   hatched: down";
     let x = left.x + left.width.saturating_sub(width(legend) as u16) / 2;
     put(buf, left, x, left.y + room.height, legend, theme.dim());
 }
 
-/// Few words, each line in the middle.
+/// Draws a short, centered summary of the node inside the diagram.
 fn in_the_middle(
     node: &Node,
     ring: &Ring,
@@ -153,8 +153,8 @@ fn in_the_middle(
     let said = [
         (node.seen.name.clone(), theme.level(level).patch(theme.bold())),
         (state, theme.level(level)),
-        (format!("{} copies, {share}", node.seen.copies), Style::new()),
-        ("shares most with".to_owned(), theme.dim()),
+        (format!("{} replicas, {share}", node.seen.copies), Style::new()),
+        ("top peers".to_owned(), theme.dim()),
         (most.join(" "), Style::new()),
     ];
     let top = area.y + area.height.saturating_sub(said.len() as u16) / 2;
@@ -165,28 +165,28 @@ fn in_the_middle(
     }
 }
 
-/// The node whose copies are shown: the selected, else the first on the list.
+/// Returns the node whose replicas are shown: the selected node, or the first in the list.
 pub(crate) fn subject(app: &App) -> Option<&Node> {
     app.node().or_else(|| app.nodes().into_iter().next())
 }
 
 pub(crate) fn untold(theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    put(buf, area, area.x + 1, area.y, "? who holds what is not told yet", theme.dim());
+    put(buf, area, area.x + 1, area.y, "? waiting for the layout", theme.dim());
 }
 
-/// The whole table in a line, as much of it as there is room for.
+/// Returns a one-line summary of the placement, omitting parts that do not fit.
 fn summary(at: &At<'_>, room: usize) -> (String, Level) {
     let mut parts = Vec::new();
     let mut level = Level::Ok;
     if let Some(ring) = at.cluster.ring() {
-        parts.push(format!("{} partitions x {} copies", ring.partitions(), ring.n));
+        parts.push(format!("{} partitions x {} replicas", ring.partitions(), ring.n));
         let narrow = match ring.narrow {
             0 => "yes".into(),
-            narrow => format!("no, {narrow} are not {}", sign(Level::Warn)),
+            narrow => format!("no, {narrow} do not {}", sign(Level::Warn)),
         };
-        // Every copy is in a zone.
+        // Spanning a single zone is trivially true, so it is not shown.
         if ring.zones_wanted > 1 {
-            parts.push(format!("all in {} zones: {narrow}", ring.zones_wanted));
+            parts.push(format!("all span {} zones: {narrow}", ring.zones_wanted));
         }
         level = if ring.narrow > 0 { Level::Warn } else { level };
     }
@@ -197,7 +197,7 @@ fn summary(at: &At<'_>, room: usize) -> (String, Level) {
             all => format!(" and {} more", all - 1),
         };
         let (now, name) = (share_of(node.share_now, at), shorten(&node.node, NAME_MAX));
-        format!("{MOVING} {name} leaves, has {now}{more}")
+        format!("{MOVING} {name} leaving, at {now}{more}")
     }));
     let known = at.cluster.nodes.iter().filter_map(|node| Some((node.deviation()?, node)));
     let known: Vec<(f64, &Node)> = known.filter(|(by, _)| by.is_finite()).collect();
@@ -210,7 +210,7 @@ fn summary(at: &At<'_>, room: usize) -> (String, Level) {
         parts.push(format!("dev {} .. {}", end(least), end(most)));
     }
     if at.cluster.ring_is_old() && at.cluster.ring().is_some() {
-        parts.insert(1, format!("{} as of an older ring", sign(Level::Warn)));
+        parts.insert(1, format!("{} outdated layout", sign(Level::Warn)));
     }
     let mut text = String::new();
     for part in parts {
@@ -222,7 +222,7 @@ fn summary(at: &At<'_>, room: usize) -> (String, Level) {
     (text, level)
 }
 
-/// One node's copies along a closed ring, and what there is to say of it inside.
+/// Draws one node's replicas along a closed ring, with the node's summary inside it.
 fn held_by(
     node: &Node,
     ring: &Ring,
@@ -238,7 +238,7 @@ fn held_by(
         return lines(&facts, theme, area, buf);
     };
     let each = ring.partitions() / circle.cells;
-    // Where every node has a copy of everything, only who comes first differs.
+    // If the node replicates every partition, show only where it is the first replica.
     let holds_all = each > 1 && orders.iter().all(Option::is_some);
     let counts = |order: &usize| !holds_all || *order == 0;
     let orders: Vec<Option<usize>> = orders.into_iter().map(|it| it.filter(counts)).collect();
@@ -251,18 +251,19 @@ fn held_by(
     let within = circle.room_for_words(area);
     lines(&facts, theme, within.intersection(area), buf);
     let legend = match each {
-        1 => "1 2 3 = it is 1st 2nd 3rd copy   · = not there".to_owned(),
+        1 => "1 2 3 = 1st 2nd 3rd replica   · = no replica".to_owned(),
         each if holds_all => {
-            format!("cell = {each} partitions   · = 1st of none .. █ = 1st of all")
+            format!("cell = {each} partitions   1st replica of: · none .. █ all")
         }
-        each => format!("cell = {each} partitions   · = none there .. █ = all"),
+        each => format!("cell = {each} partitions   replica of: · none .. █ all"),
     };
     let room = usize::from(area.width).saturating_sub(2);
     let y = area.y + circle.height;
     put(buf, area, area.x + 1, y, &shorten(&legend, room), theme.dim());
 }
 
-/// Which copy it has there; of several partitions, of how many it has one.
+/// Returns a cell's symbol: the replica position for a single partition, or a bar for the fraction
+/// replicated if the cell covers several.
 fn held_sign(orders: &[Option<usize>]) -> &'static str {
     const DIGITS: [&str; 9] = ["1", "2", "3", "4", "5", "6", "7", "8", "9"];
     let held = orders.iter().flatten().count();
@@ -273,7 +274,7 @@ fn held_sign(orders: &[Option<usize>]) -> &'static str {
     }
 }
 
-/// A closed ring of cells, clockwise from the top left.
+/// A closed ring of cells, numbered clockwise from the top left.
 #[derive(Debug)]
 struct Circle {
     width: u16,
@@ -282,21 +283,21 @@ struct Circle {
 }
 
 impl Circle {
-    /// With as many cells as there is room for, a power of two, so that each stands for the same
-    /// number of partitions; `None` if that is too small to be one.
+    /// Returns the largest ring that fits, or `None` if the area is too small. The number of cells
+    /// is a power of two, so that each covers the same number of partitions.
     fn fitting(partitions: usize, width: u16, height: u16) -> Option<Self> {
         let height = height.min(RING_LINES.1);
         let room = 2 * usize::from(width) + 2 * usize::from(height.checked_sub(2)?);
         let cells = 1 << room.max(1).ilog2();
         let cells = cells.min(CELLS_MAX).min(partitions);
-        // As flat as it can be.
+        // Use the smallest possible height.
         let flat = (cells / 2 + 2).saturating_sub(usize::from(width)) as u16;
         let height = flat.max(RING_LINES.0).min(height);
         let width = (cells / 2 + 2).checked_sub(usize::from(height))? as u16;
         (width >= 2 && height >= RING_LINES.0).then_some(Self { width, height, cells })
     }
 
-    /// Inside, or beside it where it is too narrow for that.
+    /// Returns the area for the node summary: inside the ring, or next to it if the ring is narrow.
     fn room_for_words(&self, area: Rect) -> Rect {
         let beside = area.width.saturating_sub(self.width + 2);
         match self.width >= beside {
@@ -322,7 +323,7 @@ impl Circle {
     }
 }
 
-/// Title of the strip of live copies, and how many lines it wants.
+/// Returns the title of the live replica strip for the given size.
 pub(crate) fn strip_title(at: &At<'_>, area_width: u16, rows: u16) -> String {
     let room = usize::from(area_width).saturating_sub(6);
     ring_health::strip_title(at.cluster, area_width.saturating_sub(2), rows, room)

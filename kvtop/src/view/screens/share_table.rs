@@ -14,7 +14,7 @@ use proto::v1::{MoveNode, NodeState};
 use ratatui_core::layout::Rect;
 use ratatui_core::style::{Modifier, Style};
 
-/// The first is only there where nodes have a hue.
+/// The table's columns. The first, the color swatch, is used only with the ring diagram.
 const COLUMNS: [Column; 9] = [
     SWATCH,
     NAME,
@@ -35,7 +35,7 @@ const COLUMNS: [Column; 9] = [
         cell: |node, _| (bar(node), node.share_level()),
     },
     Column {
-        title: "copies",
+        title: "replicas",
         rank: 5,
         least: 6,
         right: true,
@@ -51,12 +51,12 @@ const COLUMNS: [Column; 9] = [
     Column { rank: 3, ..STOP },
 ];
 
-/// While something changes, how the share does matters more than how fair it is.
+/// The columns used during a layout change, when the change in share matters more than balance.
 const CHANGING: [Column; 8] = [
     SWATCH,
     NAME,
     Column {
-        title: "was",
+        title: "old",
         rank: 1,
         least: 3,
         right: true,
@@ -70,18 +70,18 @@ const CHANGING: [Column; 8] = [
         cell: |node, at| share(node, at, |it| it.share_now),
     },
     Column {
-        title: "then",
+        title: "new",
         rank: 0,
         least: 4,
         right: true,
         cell: |node, at| share(node, at, |it| it.share_after),
     },
-    Column { title: "waiting", rank: 3, least: 7, right: true, cell: waiting },
+    Column { title: "pending", rank: 3, least: 7, right: true, cell: waiting },
     Column { title: "zone", rank: 2, least: 4, right: false, cell: zone },
     Column { title: "dev  ", rank: 4, least: 6, right: true, cell: dev },
 ];
 
-/// What its copies look like in the picture.
+/// The column that shows a node's color in the ring diagram.
 const SWATCH: Column = Column {
     title: "",
     rank: 0,
@@ -93,7 +93,7 @@ const SWATCH: Column = Column {
     },
 };
 
-/// With the sign of whatever is the matter with it.
+/// The node name column, which includes the node's status symbol.
 const NAME: Column = Column {
     title: "node",
     rank: 0,
@@ -106,13 +106,13 @@ const NAME: Column = Column {
     },
 };
 
-/// The table of nodes, with what matters at the moment.
+/// Draws the share table, with columns that depend on whether a change is in progress.
 pub(crate) fn nodes(app: &App, at: &At<'_>, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let columns = if is_changing(at) { &CHANGING[1..] } else { &COLUMNS[1..] };
     table::render(app, at.cluster, columns, theme, area, buf);
 }
 
-/// The table, with each node's hue before its name.
+/// Draws the share table with each node's color before its name.
 pub(crate) fn nodes_in_colour(
     app: &App,
     at: &At<'_>,
@@ -126,12 +126,12 @@ pub(crate) fn nodes_in_colour(
         let up = at.cluster.nodes.iter().any(|it| it.uid == uid && it.state() == NodeState::Up);
         let color = if up { hue(at.cluster, &uid, theme, 1.0) } else { theme.alarm(1.0) };
         let swatch = Rect { x: row.x + 1, width: 2, ..row }.intersection(row);
-        // Also on the selected row, which is reversed.
+        // Keep the color on the selected row, which is otherwise drawn in reverse video.
         buf.set_style(swatch, Style::new().fg(color).remove_modifier(Modifier::REVERSED));
     }
 }
 
-/// Whether an operation under way tells how shares change.
+/// Returns whether a running operation reports share changes.
 pub(crate) fn is_changing(at: &At<'_>) -> bool {
     let moves = at.cluster.moves(at.shown);
     moves.is_some_and(|moves| moves.under_way().any(|op| !op.nodes.is_empty()))
@@ -141,7 +141,7 @@ fn zone(node: &Node, _: &At<'_>) -> (String, Level) {
     (shorten(&node.seen.zone, NAME_MAX), Level::Ok)
 }
 
-/// The worst of what a node's sign has to tell; a blank if that is nothing.
+/// Returns the symbol for a node's most important condition, or a space if there is none.
 pub(crate) fn mark(node: &Node, at: &At<'_>, share: Level) -> (&'static str, Level) {
     let state = match node.state() {
         NodeState::Up => Level::Ok,
@@ -158,7 +158,7 @@ pub(crate) fn mark(node: &Node, at: &At<'_>, share: Level) -> (&'static str, Lev
     }
 }
 
-/// In percent, without saying so in every cell.
+/// Formats a share in percent. The `%` sign is omitted to keep the cells narrow.
 fn share(node: &Node, at: &At<'_>, of: fn(&MoveNode) -> f64) -> (String, Level) {
     let change = at.cluster.change(&node.seen.name, at.shown);
     let ratio = change.map_or(node.seen.share_ratio, of);

@@ -18,23 +18,23 @@ use ratatui_core::layout::Rect;
 use ratatui_core::style::Style;
 use std::collections::BTreeMap;
 
-/// Edges between the lines of the histogram.
+/// The bucket boundaries of the deviation histogram.
 const EDGES: [f64; 6] = [-0.09, -0.06, -0.03, 0.03, 0.06, 0.09];
 const LABELS: [&str; 7] = ["< -9%", "-9..-6", "-6..-3", "-3..+3", "+3..+6", "+6..+9", "> +9%"];
 
-/// Lines of the histogram.
+/// Height of the histogram, in lines.
 const BARS: u16 = LABELS.len() as u16;
 
-/// Closer to the fair share than this is a dot: only what differs is drawn.
+/// Nodes closer than this to their fair share are drawn as a dot, so that outliers stand out.
 const FAIR: f64 = 0.025;
 
-/// What one step of a sign's height means.
+/// The deviation that one step of bar height represents.
 const STEP: f64 = 0.05;
 
-/// Signs that stand together.
+/// Number of symbols between spaces in the grid.
 const GROUP: usize = 10;
 
-/// Draws the view below its summary.
+/// Draws the large-cluster ring view below the summary line.
 pub(crate) fn render(app: &App, at: &At<'_>, theme: &Theme, body: Rect, buf: &mut Canvas<'_>) {
     let tall = body.height >= 28;
     let inner = body.width.saturating_sub(2);
@@ -45,10 +45,10 @@ pub(crate) fn render(app: &App, at: &At<'_>, theme: &Theme, body: Rect, buf: &mu
     let list = if tall { BARS + 2 } else { BARS }.min(free.saturating_sub(rows));
     let subject = subject(app);
     let name = subject.map_or("", |node| node.seen.name.as_str());
-    let held = format!("Partitions where {name} holds a copy, least live first");
+    let held = format!("Partitions on {name}, fewest live replicas first");
     let mut bands = vec![
         Band::one(grid.title(usize::from(inner).saturating_sub(4)), rows),
-        Band::two("Share vs fair: how many nodes", "Down, and furthest from fair", list),
+        Band::two("Nodes by deviation from fair", "Down and most unbalanced nodes", list),
     ];
     if strip > 0 {
         bands.push(Band::one(strip_title(at, body.width, strip), strip));
@@ -67,25 +67,25 @@ pub(crate) fn render(app: &App, at: &At<'_>, theme: &Theme, body: Rect, buf: &mu
     };
     let orders = ring.slot(&node.uid).map(|slot| ring.orders(slot)).unwrap_or_default();
     let facts = facts(node, ring, &orders, at, usize::from(last.width));
-    // In the little room below there are partitions worth more than all that can be said.
+    // Space is tight here, so the partition list has priority over the node summary.
     let said = usize::from(last.height.saturating_sub(4)).clamp(1, facts.len());
     lines(&facts[..said], theme, last, buf);
     partitions(node, ring, at, theme, below(last, said as u16), buf);
 }
 
-/// Every node as a sign, a zone in its own lines.
+/// A grid with one symbol per node or group of nodes. Each zone starts on a new line.
 struct Grid<'a> {
     zones: BTreeMap<&'a str, Vec<&'a Node>>,
-    /// Nodes a sign stands for.
+    /// Number of nodes per symbol.
     each: usize,
-    /// Signs in a line.
+    /// Number of symbols per line.
     per_line: usize,
-    /// Columns before the signs.
+    /// Width of the zone labels.
     label: usize,
 }
 
 impl<'a> Grid<'a> {
-    /// With as few nodes a sign as fit into so many lines.
+    /// Builds the grid with the fewest nodes per symbol that fits in `lines` lines.
     fn fitting(at: &At<'a>, room: usize, lines: usize) -> Self {
         let mut zones: BTreeMap<&str, Vec<&Node>> = BTreeMap::new();
         for node in &at.cluster.nodes {
@@ -114,10 +114,10 @@ impl<'a> Grid<'a> {
 
     fn title(&self, room: usize) -> String {
         let what = match self.each {
-            1 => "Every node by zone".to_owned(),
-            each => format!("Nodes by zone, sign = worst of {each}"),
+            1 => "Nodes by zone".to_owned(),
+            each => format!("Nodes by zone, cell = worst of {each}"),
         };
-        let full = format!("{what}   · fair  ▁ -15%  █ +20%  ✖ down  » gets copies");
+        let full = format!("{what}   · fair  ▁ -15%  █ +20%  ✖ down  » receiving");
         if width(&full) <= room { full } else { what }
     }
 
@@ -145,14 +145,14 @@ impl<'a> Grid<'a> {
     }
 }
 
-/// The sign of the worst of some nodes; reversed with the selected node among them.
+/// Returns the symbol for the worst of `nodes`, in reverse video if one of them is selected.
 fn cell_sign(app: &App, nodes: &[&Node], at: &At<'_>, theme: &Theme) -> (&'static str, Style) {
     let Some(worst) = nodes.iter().max_by_key(|node| node.unfairness()) else {
         return (" ", Style::new());
     };
     let (special, level) = mark(worst, at, Level::Ok);
     let level = level.max(worst.share_level());
-    // Nearly all give something to whoever comes: only those that get are marked.
+    // Almost every node sends data to a joining node, so only receivers are marked.
     let gets = |node: &&Node| {
         let change = at.cluster.change(&node.seen.name, at.shown);
         node.is_passing() || change.is_some_and(|change| change.waiting > 0)
@@ -171,7 +171,7 @@ fn height(node: &Node) -> &'static str {
     match node.deviation() {
         None => sign(Level::Unknown),
         Some(by) if by.abs() < FAIR => "·",
-        // Three steps below fair is the least there is.
+        // The lowest bar is three steps below the fair share.
         Some(by) => SPARKS[((by / STEP).round() + 3.0).clamp(0.0, 7.0) as usize],
     }
 }

@@ -6,26 +6,26 @@ use crate::view::number::{UNKNOWN, count, deviation, duration};
 use crate::view::theme::{MOVING, sign};
 use proto::v1::{Membership, NodeState};
 
-/// Half the width of the bar that compares a share with the fair one; it stands for 25%.
+/// Half the width of the deviation bar. It represents a deviation of 25%.
 pub(crate) const BAR_HALF: usize = 4;
 
-/// Word for a state, with how long it lasts unless all is well.
+/// Formats a node's state, including how long it has been down or suspect.
 pub(crate) fn state(node: &Node, now: Millis) -> (String, Level) {
     let since = || duration(now.saturating_sub(node.seen.since_ms));
     let (text, level) = match node.state() {
         NodeState::Down => (format!("down {}", since()), Level::Critical),
         NodeState::Unknown | NodeState::Unspecified => {
-            ("never heard of".to_owned(), Level::Unknown)
+            ("never seen".to_owned(), Level::Unknown)
         }
         NodeState::Suspect => (format!("suspect {}", since()), Level::Warn),
-        NodeState::Up if node.lost_data() => ("up, no vote".to_owned(), Level::Warn),
+        NodeState::Up if node.lost_data() => ("up, syncing".to_owned(), Level::Warn),
         NodeState::Up if node.is_full() => ("up, disk full".to_owned(), Level::Warn),
         NodeState::Up if node.ring_differs => {
             let depth = node.seen.layout.as_ref().map_or(0, |layout| layout.depth);
             (format!("up, ring {depth}"), Level::Warn)
         }
         NodeState::Up if bad_records(node) > 0 => {
-            (format!("up, {} bad records", count(bad_records(node))), Level::Warn)
+            (format!("up, {} corrupt records", count(bad_records(node))), Level::Warn)
         }
         NodeState::Up => (format!("up{}", passing(node)), Level::Ok),
     };
@@ -33,7 +33,7 @@ pub(crate) fn state(node: &Node, now: Millis) -> (String, Level) {
     (format!("{mark} {text}"), level)
 }
 
-/// What a node that is up is about to do.
+/// Returns the suffix for a node that is joining, leaving or draining.
 fn passing(node: &Node) -> String {
     let word = match node.membership() {
         Membership::Joining => ", joining",
@@ -49,7 +49,7 @@ pub(crate) fn dev(node: &Node, _: &At<'_>) -> (String, Level) {
     marked(text, node.share_level())
 }
 
-/// How far behind: `0`, `3m12s`, `3m12s+` for so much or more, `?`.
+/// Formats a lag as `0`, `3m12s`, `3m12s+` for a lower bound, or `?`.
 pub(crate) fn lag_cell(lag: Lag, now: Millis) -> (String, Level) {
     let text = match lag {
         Lag::Unknown => UNKNOWN.into(),
@@ -62,7 +62,7 @@ pub(crate) fn lag_cell(lag: Lag, now: Millis) -> (String, Level) {
     (text, lag.level(now))
 }
 
-/// Whether requests would go on if it stopped; if not, in how many partitions they would not.
+/// Formats whether the node is safe to stop and, if not, how many partitions would lose quorum.
 pub(crate) fn stop(node: &Node, at: &At<'_>) -> (String, Level) {
     match at.cluster.safety(&node.seen.name, at.shown) {
         None => (UNKNOWN.into(), Level::Unknown),
@@ -72,28 +72,28 @@ pub(crate) fn stop(node: &Node, at: &At<'_>) -> (String, Level) {
     }
 }
 
-/// The age of its oldest last comparison.
+/// Formats the time since the node was last verified in sync with its worst peer.
 pub(crate) fn checked(node: &Node, at: &At<'_>) -> (String, Level) {
     let age = node.checked_at().map(|then| duration(at.now.saturating_sub(then)));
     (age.unwrap_or_else(|| UNKNOWN.into()), node.checked_level(at.now))
 }
 
-/// Keys it keeps for others.
+/// Returns the number of hints that a node holds for other nodes.
 pub(crate) fn kept(stats: &proto::v1::NodeStats) -> u64 {
     stats.hints.iter().map(|hints| hints.keys).fold(0, u64::saturating_add)
 }
 
-/// The column that says so.
+/// The column that shows whether a node is safe to stop.
 pub(crate) const STOP: super::table::Column =
     super::table::Column { title: "stop?", rank: 2, least: 5, right: false, cell: stop };
 
-/// With the sign behind it, or the room for one, so that numbers stay in line.
+/// Appends the severity symbol, or a space if there is none, so that numbers stay aligned.
 pub(crate) fn marked(text: String, level: Level) -> (String, Level) {
     let mark = if level == Level::Ok { " " } else { sign(level) };
     (format!("{text} {mark}"), level)
 }
 
-/// The bar of a node's distance from its fair share, `██▌┊     `.
+/// Returns a bar for the node's deviation from its fair share, such as `██▌┊     `.
 pub(crate) fn bar(node: &Node) -> String {
     let Some(deviation) = node.deviation() else {
         return UNKNOWN.into();

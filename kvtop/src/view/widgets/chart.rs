@@ -9,33 +9,34 @@ use crate::view::text::{put, shorten, width};
 use crate::view::theme::Theme;
 use ratatui_core::layout::Rect;
 
-/// Values in a cell, side by side, and steps, one above the other.
+/// The resolution of a braille cell: two values across and four levels high.
 const VALUES: usize = 2;
 const STEPS: usize = 4;
 
-/// Bits of a braille sign by step from below, for the left and the right value.
+/// The braille dot bits for the left and right column, from bottom to top.
 const DOTS: [[u32; STEPS]; VALUES] = [[0x40, 0x04, 0x02, 0x01], [0x80, 0x20, 0x10, 0x08]];
 
-/// The greatest value leaves some room above: what stays the same is no full box.
+/// Scale factor that leaves room above the maximum, so that a constant series does not fill the
+/// pane.
 const HEADROOM: f64 = 1.15;
 
-/// What is drawn.
+/// The data and style of one chart.
 pub(crate) struct Chart {
-    /// Oldest first; `None` leaves a gap.
+    /// The values, oldest first. `None` leaves a gap.
     pub(crate) values: Vec<Option<f64>>,
-    /// A second series of the same kind that is never above the first: what it covers is brighter.
+    /// A second series that never exceeds the first. The area under it is drawn brighter.
     pub(crate) within: Vec<Option<f64>>,
-    /// The value that fills the height, if it is not the greatest.
+    /// A fixed upper bound for the y-axis. If `None`, the axis is scaled to the data.
     pub(crate) top: Option<f64>,
     pub(crate) level: Level,
 }
 
-/// Slices of time that a chart of so many columns shows.
+/// Divides a time window into the slices for a chart that is `columns` wide.
 pub(crate) fn slices(Window { end, span }: Window, columns: u16) -> Slices {
     Slices { end, span, columns: usize::from(columns) * VALUES }
 }
 
-/// Which time charts show, in words.
+/// Describes the time window that charts show.
 pub(crate) fn when(app: &App) -> String {
     match app.range() {
         Some((from, to)) => format!("{} to {}", clock(from), clock(to)),
@@ -44,12 +45,13 @@ pub(crate) fn when(app: &App) -> String {
 }
 
 impl Chart {
-    /// The greatest value there is.
+    /// Returns the largest finite value.
     pub(crate) fn most(&self) -> Option<f64> {
         self.values.iter().flatten().copied().filter(|value| value.is_finite()).reduce(f64::max)
     }
 
-    /// Draws it into `area`; a click shows the cluster of that moment, and what is `marked` is seen.
+    /// Draws the chart into `area` and highlights the `marked` time range. Clicking a column shows
+    /// the cluster as of that time.
     pub(crate) fn draw(
         &self,
         slices: Slices,
@@ -104,14 +106,15 @@ impl Chart {
     }
 }
 
-/// The sign with so many dots on the left and on the right; `None` without any.
+/// Returns the braille character with the given dot heights on the left and right, or `None` if
+/// both are zero.
 fn braille(heights: [usize; VALUES]) -> Option<char> {
     let dots = heights.iter().zip(DOTS).flat_map(|(height, dots)| dots.into_iter().take(*height));
     let dots = dots.fold(0, |all, dot| all | dot);
     (dots > 0).then(|| char::from_u32(0x2800 + dots)).flatten()
 }
 
-/// `Gets a second  1.52k`, with the greatest value if there is room for it.
+/// Formats a chart title, such as `Gets  1.52k/s`, and appends the maximum if it fits.
 pub(crate) fn title(name: &str, now: &str, most: Option<String>, room: u16) -> String {
     let room = usize::from(room);
     let short = format!("{name}  {now}");

@@ -13,14 +13,14 @@ use crate::view::text::{below, fade, put, shorten, width};
 use crate::view::theme::Theme;
 use ratatui_core::layout::Rect;
 
-/// How much of a view there is room for.
+/// The layout size class of the terminal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Room {
-    /// Words of the one thing that matters most.
+    /// Only a few words about the most important fact.
     Tiny,
-    /// No boxes.
+    /// Plain lines without borders.
     Brief,
-    /// One box.
+    /// A single bordered pane.
     Pane,
     Full,
 }
@@ -36,10 +36,11 @@ impl Room {
     }
 }
 
-/// Lines of text, each with its level.
+/// Lines of text, each with the severity that determines its style.
 pub(crate) type Said = Vec<(String, Level)>;
 
-/// The verdict in few words, and below it what `say` says: lines that do not fit are left out.
+/// Draws a short health summary, followed by the lines that `content` returns. Lines that do not
+/// fit are omitted.
 pub(crate) fn tiny(
     app: &App,
     theme: &Theme,
@@ -61,7 +62,7 @@ pub(crate) fn tiny(
     outdated(app, rest, buf);
 }
 
-/// Header, headline of the verdict if `judged`, and below it what `paint` paints.
+/// Draws the header and, if `with_health` is set, the health headline. `paint` draws the rest.
 pub(crate) fn brief(
     app: &App,
     theme: &Theme,
@@ -80,7 +81,7 @@ pub(crate) fn brief(
     outdated(app, rest, buf);
 }
 
-/// Header, headline of the verdict, and one box that `paint` fills.
+/// Draws the header, the health headline and a single pane that `paint` fills.
 pub(crate) fn pane(
     app: &App,
     theme: &Theme,
@@ -98,24 +99,24 @@ pub(crate) fn pane(
     outdated(app, body, buf);
 }
 
-/// Title of a list of nodes: in what order they are, `by_itself` unless another was asked for, and
-/// which are shown.
+/// Returns the title of a node list, including its sort order and active filter. `default_order`
+/// describes the order used when the user has not chosen one.
 pub(crate) fn order(app: &App, what: &str, by_itself: &str) -> String {
     let order = match (app.sort, app.reversed) {
         (None, false) => by_itself.to_owned(),
-        (None, true) => format!("not {by_itself}"),
+        (None, true) => format!("{by_itself} (reversed)"),
         (Some(sort), _) => format!("by {}", sort.head()),
     };
     let all = app.cluster().map_or(0, |cluster| cluster.nodes.len());
     match app.filter.is_empty() {
         true => format!("{what}, {order}"),
         false => {
-            format!("{what}, {order}: {} of {all} for /{}", app.nodes().len(), app.filter.text())
+            format!("{what}, {order}: {} of {all} match /{}", app.nodes().len(), app.filter.text())
         }
     }
 }
 
-/// Draws lines of text a column away from the left.
+/// Draws lines of text with a left margin of one column.
 pub(crate) fn lines(lines: &[(String, Level)], theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let room = usize::from(area.width).saturating_sub(2);
     for (y, (text, level)) in (area.y..area.bottom()).zip(lines) {
@@ -123,7 +124,8 @@ pub(crate) fn lines(lines: &[(String, Level)], theme: &Theme, area: Rect, buf: &
     }
 }
 
-/// Header and verdict; returns the cluster and the room below, if there is a cluster to show.
+/// Draws the header and the health summary. Returns the cluster and the remaining area, or `None`
+/// if no sample has arrived yet.
 pub(crate) fn top<'a>(
     app: &'a App,
     theme: &Theme,
@@ -156,11 +158,11 @@ pub(crate) fn boxes(
     theme: &Theme,
     buf: &mut Canvas<'_>,
 ) -> Vec<Rect> {
-    debug_assert!(frame::height(bands) <= body.height, "the boxes fit");
+    debug_assert!(frame::height(bands) <= body.height, "the panes must fit in the available height");
     frame::draw(body, bands, &hints(app, usize::from(body.width), with_tabs), theme, buf)
 }
 
-/// Draws the views there are, the open one in brackets, into the first line of `area`.
+/// Draws the view tabs in the first line of `area`, with the active tab in brackets.
 pub(crate) fn tabs(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let open = |screens: &[Screen]| screens.contains(&app.screen);
     let views = [
@@ -186,15 +188,15 @@ pub(crate) fn tabs(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     }
 }
 
-/// What was true at the last sample is dimmed when it no longer is; header and verdict are not.
+/// Dims the body if the data is stale. The header and the health summary stay undimmed.
 pub(crate) fn outdated(app: &App, body: Rect, buf: &mut Canvas<'_>) {
     if app.stale() {
         fade(body, buf);
     }
 }
 
-/// The most used keys, as many as `room` holds; those of the views only where they have no line of
-/// their own.
+/// Returns as many of the most important key hints as fit in `room` columns. The keys that switch
+/// views are included only if there is no tab bar.
 pub(crate) fn hints(app: &App, room: usize, with_tabs: bool) -> String {
     let is_open = |action| {
         let views = [
@@ -220,13 +222,13 @@ pub(crate) fn hints(app: &App, room: usize, with_tabs: bool) -> String {
             Action::Filter | Action::Sort if matches!(app.screen, Screen::Moves | Screen::Node) => {
                 continue;
             }
-            Action::Pause if app.paused_since().is_some() => "Space go on".to_owned(),
+            Action::Pause if app.paused_since().is_some() => "Space resume".to_owned(),
             Action::Slower => format!("{} {}", binding.hint, interval(app.interval)),
             _ => binding.hint.to_owned(),
         };
         wanted.push((place, hint));
     }
-    // Help and the way out first, then the other views, then what one can do without.
+    // Help and quit have the highest priority. The keys that are least needed are dropped first.
     let rank = |place: usize| match BINDINGS[place].action {
         Action::Help | Action::Quit => 0,
         Action::Slower => 4,

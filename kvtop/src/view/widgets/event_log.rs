@@ -7,10 +7,10 @@ use crate::view::text::{put, shorten, width};
 use crate::view::theme::{Theme, sign};
 use ratatui_core::layout::Rect;
 
-/// More nodes are counted.
+/// Maximum number of reporting nodes listed by name. For more nodes, only the count is shown.
 const NAMES_MAX: usize = 4;
 
-/// Draws as many entries as there are lines.
+/// Draws as many log entries as fit, newest first.
 pub(crate) fn render(cluster: &Cluster, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     for (y, entry) in (area.y..area.bottom()).zip(cluster.log.newest()) {
         let head = format!("{}  {}", clock(entry.at_ms), sign(entry.level));
@@ -18,7 +18,8 @@ pub(crate) fn render(cluster: &Cluster, theme: &Theme, area: Rect, buf: &mut Can
     }
 }
 
-/// Draws one behind `head`, and who saw it if both fit: what it says is often about that node.
+/// Draws one entry after the prefix `head`. The reporting nodes are appended if they fit, because
+/// an event is often about the node that reported it.
 pub(crate) fn line(entry: &Entry, head: &str, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let room = usize::from(area.width).saturating_sub(2);
     let text = format!("{head}  {}", entry.text);

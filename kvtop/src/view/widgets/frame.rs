@@ -6,12 +6,12 @@ use crate::view::theme::Theme;
 use ratatui_core::layout::Rect;
 use ratatui_core::style::Style;
 
-/// One row of boxes: their titles, and the number of lines inside.
+/// A row of panes, with their titles and inner height.
 #[derive(Debug)]
 pub(crate) struct Band {
     pub(crate) titles: Vec<String>,
     pub(crate) height: u16,
-    /// Columns inside the left of two; half of all if not given.
+    /// The inner width of the left pane in a row of two. Defaults to half of the total width.
     left: Option<u16>,
 }
 
@@ -20,7 +20,7 @@ impl Band {
         Self { titles: vec![title.into()], height, left: None }
     }
 
-    /// Several beside each other, all as wide.
+    /// Creates a row of panes of equal width.
     pub(crate) fn row(titles: Vec<String>, height: u16) -> Self {
         Self { titles, height, left: None }
     }
@@ -29,12 +29,12 @@ impl Band {
         Self { titles: vec![left.into(), right.into()], height, left: None }
     }
 
-    /// The same with so many columns inside the left one.
+    /// Sets the inner width of the left pane.
     pub(crate) fn with_left(self, columns: u16) -> Self {
         Self { left: Some(columns), ..self }
     }
 
-    /// Where the borders between its boxes are.
+    /// Returns the x positions of the borders between the panes.
     fn middles(&self, area: Rect) -> Vec<u16> {
         let boxes = self.titles.len().max(1) as u16;
         let middle = |at: u16| match self.left {
@@ -45,13 +45,13 @@ impl Band {
     }
 }
 
-/// Lines that `bands` fill, borders included.
+/// Returns the total height of `bands`, including borders.
 pub(crate) fn height(bands: &[Band]) -> u16 {
     bands.iter().map(|band| band.height + 1).sum::<u16>() + 1
 }
 
-/// Draws the borders, with `foot` in the last, and returns what is inside, from left to right and
-/// top to bottom.
+/// Draws the borders, with `foot` in the bottom border. Returns the inner areas of the panes, from
+/// left to right and top to bottom.
 pub(crate) fn draw(
     area: Rect,
     bands: &[Band],

@@ -9,7 +9,8 @@ use crate::view::theme::{Theme, sign};
 use ratatui_core::layout::Rect;
 use ratatui_core::style::{Modifier, Style};
 
-/// A piece of the line; pieces with the greatest `rank` are the first to go when it gets narrow.
+/// A segment of the header line. Segments with the highest `rank` are dropped first when space is
+/// short.
 struct Piece {
     text: String,
     rank: u8,
@@ -69,7 +70,7 @@ fn ring(cluster: &Cluster) -> (String, Level) {
 fn right(app: &App, theme: &Theme, room: usize) -> Vec<Piece> {
     let style = Style::new();
     let (text, loud) = status(app, room);
-    // Of the picture, if it is held.
+    // While paused, the clock shows the time of the frozen display.
     let shown = app.paused_since().unwrap_or(app.now);
     let state = if loud { theme.reversed().add_modifier(Modifier::BOLD) } else { style };
     let rights = match &app.rights {
@@ -83,7 +84,8 @@ fn right(app: &App, theme: &Theme, room: usize) -> Vec<Piece> {
     ]
 }
 
-/// LIVE, PAUSED, STALE or connecting, in as many words as there is room for.
+/// Returns the longest form of the connection status (LIVE, PAUSED, STALE or connecting) that fits,
+/// and whether to highlight it.
 fn status(app: &App, room: usize) -> (String, bool) {
     let age = duration(app.age().unwrap_or(0));
     let trying = |brief: bool| match &app.attempt {
@@ -94,7 +96,7 @@ fn status(app: &App, room: usize) -> (String, bool) {
             attempt.position,
             attempt.total
         ),
-        None => ", waiting to try again".into(),
+        None => ", waiting to retry".into(),
     };
     match &app.link {
         Link::Live => match app.paused_since() {
@@ -138,7 +140,7 @@ fn total(left: &[Piece], right: &[Piece]) -> usize {
     length(left) + gap + length(right)
 }
 
-/// Takes out the least important piece of both; false when nothing may go.
+/// Removes the lowest-priority segments from both sides. Returns false if none are left.
 fn drop_one(left: &mut Vec<Piece>, right: &mut Vec<Piece>) -> bool {
     let Some(worst) = left.iter().chain(right.iter()).map(|piece| piece.rank).max() else {
         return false;

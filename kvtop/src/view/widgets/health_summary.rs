@@ -13,14 +13,14 @@ use ratatui_core::style::Style;
 const IMPACT: &str = "  impact  ";
 const WHY: &str = "  why     ";
 
-/// A line and how it looks.
+/// A line of text with its style.
 pub(crate) struct Line {
     text: String,
     style: Style,
 }
 
-/// The verdict as lines of `room` columns: headline in at most `lines[0]`, impact in `lines[1]`,
-/// next step in `lines[2]`.
+/// Wraps the health summary to `room` columns. `lines` gives the maximum number of lines for the
+/// headline, the impact and the next step.
 pub(crate) fn lines(app: &App, theme: &Theme, room: usize, lines: [usize; 3]) -> Vec<Line> {
     let said = say(app);
     let head = format!("{} {}", sign(said.level), said.headline);
@@ -42,7 +42,7 @@ pub(crate) fn lines(app: &App, theme: &Theme, room: usize, lines: [usize; 3]) ->
     out
 }
 
-/// Draws `lines` from the top of `area`; returns how many it drew.
+/// Draws `lines` from the top of `area` and returns the number of lines drawn.
 pub(crate) fn draw(lines: &[Line], area: Rect, buf: &mut Canvas<'_>) -> u16 {
     let mut drawn = 0;
     for line in lines.iter().take(usize::from(area.height)) {
@@ -55,7 +55,7 @@ pub(crate) fn draw(lines: &[Line], area: Rect, buf: &mut Canvas<'_>) -> u16 {
 struct Said {
     level: Level,
     headline: String,
-    /// What stands before `impact`: it is not always one.
+    /// The label for the `impact` line, which shows the cause instead while disconnected.
     label: &'static str,
     impact: String,
     next: String,
@@ -76,20 +76,20 @@ fn seen(cluster: &Cluster) -> Said {
     Said { level, headline, label: IMPACT, impact: verdict.impact, next: verdict.next }
 }
 
-/// The last verdict is of the past: now nobody tells.
+/// Returns the summary for a lost connection, in which the last known health is marked as outdated.
 fn lost(app: &App, cluster: &Cluster, endpoint: &str, why: &str) -> Said {
     let was = cluster.view.verdict.clone().unwrap_or_default();
     let age = duration(app.age().unwrap_or(0));
     Said {
         level: Level::Unknown,
         headline: format!(
-            "UNKNOWN  nothing heard for {age}; was {}, {}",
+            "UNKNOWN  no data for {age}; last status {}, {}",
             word(cluster.level()),
             or_unknown(&was.headline)
         ),
         label: WHY,
-        impact: format!("{} gave no more samples: {why}", app.name_of(endpoint)),
-        next: "kvtop goes on trying every node it knows".into(),
+        impact: format!("lost connection to {}: {why}", app.name_of(endpoint)),
+        next: "kvtop keeps retrying all known nodes".into(),
     }
 }
 
@@ -99,7 +99,7 @@ fn connecting(app: &App) -> Said {
         (Some(attempt), _) => {
             format!("{} ({} of {})", at(&attempt.endpoint), attempt.position, attempt.total)
         }
-        (None, Some((endpoint, _))) => format!("{}, trying again", at(endpoint)),
+        (None, Some((endpoint, _))) => format!("{}, retrying", at(endpoint)),
         (None, None) => "connecting".into(),
     };
     let (impact, next) = match &app.failure {
@@ -111,7 +111,7 @@ fn connecting(app: &App) -> Said {
     Said { level: Level::Unknown, headline, label: WHY, impact, next }
 }
 
-/// The level as a word.
+/// Returns the name of a cluster health level.
 pub fn word(level: Level) -> &'static str {
     match level {
         Level::Ok => "OK",
@@ -125,7 +125,7 @@ fn or_unknown(text: &str) -> &str {
     if text.is_empty() { UNKNOWN } else { text }
 }
 
-/// `▲ n7 3m`: the sign of the verdict and the first problem, in `room` columns.
+/// Returns the health symbol and the first problem, such as `▲ n7 3m`, within `room` columns.
 pub(crate) fn glance(app: &App, room: usize) -> (Level, String) {
     let (level, forms) = glance_forms(app);
     let forms = forms.into_iter().map(|form| format!("{} {form}", sign(level)));
@@ -156,7 +156,7 @@ fn glance_forms(app: &App) -> (Level, Vec<String>) {
             let long = match node.state() {
                 NodeState::Down => format!("{name} down {}", duration(age)),
                 NodeState::Suspect => format!("{name} suspect"),
-                _ => format!("{name} not heard"),
+                _ => format!("{name} unknown"),
             };
             vec![long, format!("{name} {}", duration_short(age)), name.clone(), "1 down".into()]
         }

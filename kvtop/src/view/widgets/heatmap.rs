@@ -10,13 +10,13 @@ use crate::view::theme::Theme;
 use proto::histogram::lower_bound;
 use ratatui_core::layout::Rect;
 
-/// Columns of the scale.
+/// Width of the latency axis labels.
 const SCALE: u16 = 7;
 
-/// Signs, each from so great a part of the requests on.
+/// The shading characters, each with the minimum fraction of requests that it represents.
 const SHADES: [(f64, &str); 4] = [(0.5, "█"), (0.2, "▓"), (0.05, "▒"), (0.0, "░")];
 
-/// Draws gets, or puts, of the last while.
+/// Draws the heatmap of get latency, or of put latency if `puts` is set.
 pub(crate) fn render(
     cluster: &Cluster,
     window: Window,
@@ -32,11 +32,11 @@ pub(crate) fn render(
     let seen = |bucket: &usize| counted.iter().any(|column| column[*bucket] > 0);
     let buckets = 0..counted.first().map_or(0, |column| column.len());
     let (Some(first), Some(last)) = (buckets.clone().find(seen), buckets.rev().find(seen)) else {
-        put(buf, area, area.x + 1, area.y, "no requests in this time", theme.dim());
+        put(buf, area, area.x + 1, area.y, "no requests in this period", theme.dim());
         return;
     };
     let rows = usize::from(area.height).max(1);
-    // A row has whole buckets; those that are left over are above the slowest.
+    // Each row covers whole buckets. Any unused rows are above the slowest requests.
     let each = (last + 1 - first).div_ceil(rows);
     for (row, y) in (area.y..area.bottom()).rev().enumerate() {
         let from = first + row * each;

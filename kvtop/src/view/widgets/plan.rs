@@ -6,7 +6,7 @@ use crate::view::theme::sign;
 use proto::plan::{facts, losses, node_row, nodes_by_change};
 use proto::v1::Plan;
 
-/// All of it: changes, what they move, how safe that is, what is lost, who has what afterwards.
+/// Returns the full text of a plan: the changes, transfers, safety, data loss and resulting shares.
 pub(crate) fn lines(plan: &Plan) -> Said {
     let plain = |text: String| (text, Level::Ok);
     let mut said: Said = plan.lines.iter().cloned().map(plain).collect();
@@ -22,7 +22,7 @@ pub(crate) fn lines(plan: &Plan) -> Said {
     said
 }
 
-/// A row for each node, those that change most first.
+/// Returns a table row for each node, largest change first.
 fn nodes(plan: &Plan) -> Vec<String> {
     let head = ["node", "share", "copies", "data after", "disk after"].map(str::to_owned);
     let nodes = nodes_by_change(plan).into_iter().map(|node| node_row(node, false));

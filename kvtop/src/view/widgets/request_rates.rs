@@ -10,16 +10,16 @@ use crate::view::theme::{SPARKS, Theme, sign};
 use ratatui_core::layout::Rect;
 use ratatui_core::style::Style;
 
-/// Latencies are of the requests of this long.
+/// The window over which latency percentiles are computed.
 const LATENCY_SPAN: Millis = 10_000;
 
-/// One of the rates.
+/// A function that selects one of the rates.
 type Rate = fn(&Rates) -> f64;
 
-/// Columns of a rate.
+/// Width of a formatted rate.
 const RATE_WIDTH: usize = 7;
 
-/// Title of the box; it tells when not every node could be counted.
+/// Returns the pane title, which includes the number of reporting nodes if some are missing.
 pub(crate) fn title(app: &App, cluster: &Cluster) -> String {
     let (counted, nodes) = (cluster.totals().1, cluster.nodes.len());
     let when = when(app);
@@ -29,7 +29,7 @@ pub(crate) fn title(app: &App, cluster: &Cluster) -> String {
     format!("Requests, {when}, {counted}/{nodes} nodes")
 }
 
-/// Draws the box's inside.
+/// Draws the contents of the request rates pane.
 pub(crate) fn render(
     app: &App,
     cluster: &Cluster,
@@ -63,7 +63,8 @@ pub(crate) fn render(
     }
 }
 
-/// The rates in one line, as `get 1.52k/s p99 4.1ms`, as far as `room` goes.
+/// Formats the rates on one line, such as `get 1.52k/s  put 516/s`, omitting parts that do not fit
+/// in `room` columns.
 pub(crate) fn brief(app: &App, cluster: &Cluster, room: usize) -> String {
     let rates = cluster.totals().0;
     let parts = [
@@ -84,7 +85,7 @@ pub(crate) fn brief(app: &App, cluster: &Cluster, room: usize) -> String {
     line
 }
 
-/// `p50 0.9ms  p99 4.1ms`, or only the latter.
+/// Formats latencies as `p50 0.9ms  p99 4.1ms`, or only the p99 in a narrow pane.
 fn latencies(app: &App, cluster: &Cluster, puts: bool, area: Rect) -> String {
     let p99 = format!("p99 {:>6}", quantile(app, cluster, puts, 0.99));
     if area.width < 48 {
@@ -113,7 +114,7 @@ fn slices(app: &App, cluster: &Cluster, columns: usize, what: Rate) -> Vec<Optio
     cluster.history.rates(slices, what)
 }
 
-/// Heights relative to the most; a space where nothing is known.
+/// Returns a sparkline scaled to the maximum value, with a space for each unknown value.
 pub(crate) fn sparkline(slices: &[Option<f64>]) -> String {
     let most = slices.iter().flatten().copied().fold(0.0, f64::max);
     let top = (SPARKS.len() - 1) as f64;

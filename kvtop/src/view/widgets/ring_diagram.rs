@@ -11,41 +11,44 @@ use ratatui_core::style::{Color, Style};
 use std::collections::{BTreeMap, BTreeSet};
 use std::f64::consts::TAU;
 
-/// Narrower circles cannot be told apart, and leave no room for words inside.
+/// Minimum width of the diagram. Narrower circles blend together and leave no room for text inside.
 const COLUMNS_MIN: u16 = 40;
 
-/// Of more copies there would be circles a dot wide.
+/// Maximum replication factor that is drawn. With more replicas, each circle would be one pixel
+/// wide.
 const COPIES_MAX: usize = 5;
 
-/// Parts of the outermost radius: where the innermost circle begins, and the gap between two.
+/// The radius of the central hole and the gap between circles, as fractions of the outer radius.
 const HOLE: f64 = 0.47;
 const GAP: f64 = 0.045;
 
-/// How much of its colour a node has that is not selected.
+/// The color strength of nodes that are not selected.
 const DIMMED: f64 = 0.45;
 
-/// Does a dot stand for more partitions than so many, it shows the one in its middle.
+/// A pixel that covers more partitions than this shows only the middle one.
 const SEVERAL: usize = 4;
 
-/// Time that what moves stands still.
+/// Duration of one frame of the transfer animation.
 const BEAT: Millis = 500;
 
-/// A square of dots, two to a cell one above the other, around the middle of some room.
+/// A square ring diagram centered in an area. Each terminal cell holds two pixels, one above the
+/// other.
 pub(crate) struct Picture<'a> {
     ring: &'a Ring,
     theme: &'a Theme,
-    /// By slot: who it is, and its colour.
+    /// The node in each member slot. `colors` is indexed the same way.
     nodes: Vec<Option<&'a Node>>,
     colors: Vec<Color>,
     selected: Option<usize>,
-    /// Partitions on their way, by the slot they come to.
+    /// The transfers in progress, as pairs of destination slot and partition.
     moving: BTreeSet<(usize, usize)>,
     area: Rect,
     beat: u64,
 }
 
 impl<'a> Picture<'a> {
-    /// `None` where it would be too small, or has no colours.
+    /// Lays out the diagram in `room`. Returns `None` if it would be too small, the theme has too
+    /// few colors, or there are too many replicas.
     pub(crate) fn fitting(
         ring: &'a Ring,
         cluster: &'a Cluster,
@@ -96,7 +99,7 @@ impl<'a> Picture<'a> {
         })
     }
 
-    /// Draws it; a click selects the node whose copy is there.
+    /// Draws the diagram. Clicking a replica selects its node.
     pub(crate) fn draw(&self, buf: &mut Canvas<'_>) {
         for row in 0..self.area.height {
             for column in 0..self.area.width {
@@ -118,7 +121,7 @@ impl<'a> Picture<'a> {
         }
     }
 
-    /// Room inside the innermost circle.
+    /// Returns the area available for text inside the innermost circle.
     pub(crate) fn inside(&self) -> Rect {
         let side = |length: u16| (f64::from(length) * HOLE * 0.72) as u16;
         let (width, height) = (side(self.area.width), side(self.area.height));
@@ -130,7 +133,8 @@ impl<'a> Picture<'a> {
         }
     }
 
-    /// Colour of a dot, and the slot of the node whose it is; `None` outside of all circles.
+    /// Returns a pixel's color and the slot of the node that it shows, or `None` outside the
+    /// circles.
     fn dot(&self, x: u16, y: u16) -> Option<(Color, usize)> {
         let radius = f64::from(self.area.width) / 2.0;
         let (dx, dy) = (f64::from(x) + 0.5 - radius, f64::from(y) + 0.5 - radius);
@@ -147,8 +151,9 @@ impl<'a> Picture<'a> {
         Some((self.color(slot, partition, x + y), slot))
     }
 
-    /// Whose copy a dot shows that reaches so far to both sides, and of which partition. Of several
-    /// the one that people look for: none that moves or is the selected node's may be missed.
+    /// Returns the member slot and partition shown by a pixel that extends `reach` turns to either
+    /// side of `turn`. If it covers several, prefers replicas in transfer and then those of the
+    /// selected node, so that neither is hidden.
     fn holder(&self, turn: f64, reach: f64, copy: usize) -> Option<(usize, usize)> {
         let all = self.ring.partitions();
         let at = |turn: f64| (turn.rem_euclid(1.0) * all as f64) as usize % all;
@@ -168,7 +173,7 @@ impl<'a> Picture<'a> {
     fn color(&self, slot: usize, partition: usize, diagonal: u16) -> Color {
         let selected = self.selected == Some(slot);
         if self.moving.contains(&(slot, partition)) {
-            // Stripes that walk.
+            // Animated stripes mark a transfer.
             return match (u64::from(diagonal) + self.beat) % 4 {
                 0 | 1 => self.theme.moving(),
                 _ => self.colors[slot],
@@ -176,14 +181,14 @@ impl<'a> Picture<'a> {
         }
         match self.nodes[slot].map(Node::state) {
             Some(NodeState::Up) => self.colors[slot],
-            // A pattern that no node has which is up.
+            // Hatching is used only for nodes that are not up.
             _ if diagonal.is_multiple_of(2) => self.theme.alarm(if selected { 1.0 } else { 0.75 }),
             _ => self.theme.alarm(if selected { 0.6 } else { 0.1 }),
         }
     }
 }
 
-/// The hue of a node: by its place among all, whatever they are sorted by.
+/// Returns a node's color. It depends on the node's position in name order, not on the sort order.
 pub(crate) fn hue(cluster: &Cluster, uid: &Uid, theme: &Theme, strength: f64) -> Color {
     let place = cluster.nodes.iter().position(|node| node.uid == *uid).unwrap_or(0);
     theme.hue(place, cluster.nodes.len(), strength)
@@ -208,7 +213,8 @@ mod tests {
         Cluster::new(ClusterView { id: vec![1].into(), nodes, ..Default::default() }, 0)
     }
 
-    /// 256 partitions of two copies: the first of all on nodes 1, 2, 3 in turn, but for one.
+    /// Returns a ring of 256 partitions with two replicas. The first replicas rotate through nodes
+    /// 1, 2 and 3, except for one on node 4.
     fn ring() -> Ring {
         let member =
             |uid: &&'static [u8]| proto::v1::Member { uid: (*uid).into(), ..Default::default() };
@@ -223,7 +229,7 @@ mod tests {
             }],
             ..Default::default()
         };
-        Ring::of(&view).expect("it is sound")
+        Ring::of(&view).expect("the layout is valid")
     }
 
     #[test]
@@ -232,16 +238,16 @@ mod tests {
         let (ring, cluster) = (ring(), cluster());
         let room = Rect::new(0, 0, 64, 32);
         let picture = Picture::fitting(&ring, &cluster, &b"4".to_vec(), 0, &theme, room);
-        let picture = picture.expect("there is room for it");
+        let picture = picture.expect("the diagram fits");
         let full = hue(&cluster, &b"4".to_vec(), &theme, 1.0);
         let dots = (0..64).flat_map(|y| (0..64).map(move |x| (x, y)));
         let lit: Vec<(u16, u16)> = dots
             .filter(|(x, y)| picture.dot(*x, *y).is_some_and(|(color, _)| color == full))
             .collect();
-        assert!(!lit.is_empty(), "its only copy is there");
+        assert!(!lit.is_empty(), "the selected node's only replica must be visible");
         for (x, y) in lit {
             let (dx, dy) = (f64::from(x) - 31.5, f64::from(y) - 31.5);
-            assert!(dx.hypot(dy) < 0.75 * 32.0, "first copies are the inner circle");
+            assert!(dx.hypot(dy) < 0.75 * 32.0, "first replicas must be in the inner circle");
             let turn = (dx.atan2(-dy) / TAU).rem_euclid(1.0);
             assert!((turn - 77.5 / 256.0).abs() < 0.02, "{turn}");
         }

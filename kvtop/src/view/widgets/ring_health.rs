@@ -1,4 +1,4 @@
-//! The number of live copies per partition, and the location of under-replicated partitions.
+//! The number of live replicas per partition, and the location of under-replicated partitions.
 
 use crate::state::{Cluster, Copies, Level};
 use crate::view::canvas::Canvas;
@@ -9,20 +9,20 @@ use ratatui_core::layout::Rect;
 use ratatui_core::style::Style;
 use std::ops::Range;
 
-/// Title of the box that counts live copies.
+/// Returns the title of the live replicas pane.
 pub(crate) fn copies_title(cluster: &Cluster) -> String {
     match cluster.copies() {
-        Some(copies) => format!("Live copies of {} partitions", copies.partitions()),
-        None => "Live copies".into(),
+        Some(copies) => format!("Live replicas of {} partitions", copies.partitions()),
+        None => "Live replicas".into(),
     }
 }
 
-/// Lines that box wants.
+/// Returns the preferred height of the live replicas pane.
 pub(crate) fn copies_wanted(cluster: &Cluster) -> u16 {
     cluster.copies().map_or(1, |copies| copies.n as u16 + 1)
 }
 
-/// Draws a line for each number of live copies, the best first.
+/// Draws one bar for each live replica count, highest count first.
 pub(crate) fn copies(cluster: &Cluster, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let Some(copies) = cluster.copies() else {
         put(buf, area, area.x + 1, area.y, "? no partitions", theme.dim());
@@ -33,10 +33,10 @@ pub(crate) fn copies(cluster: &Cluster, theme: &Theme, area: Rect, buf: &mut Can
     }
 }
 
-/// The counts in one line, `copies 3/3 96  2/3 ▲ 32`, leaving out what there is none of.
+/// Formats the nonzero counts on one line, such as `replicas 3/3 96  2/3▲ 32`.
 pub(crate) fn brief(cluster: &Cluster) -> String {
     let Some(copies) = cluster.copies() else {
-        return "copies ?".into();
+        return "replicas ?".into();
     };
     let counted: Vec<String> = (0..=copies.n)
         .rev()
@@ -47,10 +47,10 @@ pub(crate) fn brief(cluster: &Cluster) -> String {
             format!("{live}/{}{mark} {}", copies.n, copies.count[live])
         })
         .collect();
-    format!("copies {}", counted.join("  "))
+    format!("replicas {}", counted.join("  "))
 }
 
-/// Title of the strip, with its legend as far as `room` goes.
+/// Returns the title of the partition strip, with a legend if it fits in `room` columns.
 pub(crate) fn strip_title(cluster: &Cluster, area_width: u16, rows: u16, room: usize) -> String {
     let Some(copies) = cluster.copies() else {
         return "Ring".into();
@@ -63,22 +63,22 @@ pub(crate) fn strip_title(cluster: &Cluster, area_width: u16, rows: u16, room: u
     if width(&full) <= room { full } else { what }
 }
 
-/// Lines in which every partition has its own cell.
+/// Returns the number of rows needed to give each of the cluster's partitions its own cell.
 pub(crate) fn strip_wanted(cluster: &Cluster, width: u16) -> u16 {
     rows_wanted(cluster.view.live_copies.len(), width)
 }
 
-/// The same for so many partitions.
+/// Returns the number of rows needed to show `partitions` partitions with one cell each.
 pub(crate) fn rows_wanted(partitions: usize, width: u16) -> u16 {
     u16::try_from(partitions.div_ceil(per_row(width))).unwrap_or(u16::MAX).max(1)
 }
 
-/// Partitions a cell stands for.
+/// Returns the number of partitions per cell.
 pub(crate) fn each(partitions: usize, width: u16, rows: u16) -> usize {
     partitions.div_ceil(cells(partitions, width, rows).max(1))
 }
 
-/// Draws the ring as rows of cells, each the worst of its partitions.
+/// Draws the ring as rows of cells, each showing the worst of its partitions.
 pub(crate) fn strip(cluster: &Cluster, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let (Some(copies), false) = (cluster.copies(), area.is_empty()) else {
         return;
@@ -90,8 +90,8 @@ pub(crate) fn strip(cluster: &Cluster, theme: &Theme, area: Rect, buf: &mut Canv
     });
 }
 
-/// Draws a ring of so many partitions as rows of cells; `cell` is asked for the sign of each, which
-/// stands for a range of them.
+/// Draws a ring of `partitions` partitions as rows of cells. `cell` returns the symbol and style
+/// for a range of partitions.
 pub(crate) fn draw_cells(
     partitions: usize,
     theme: &Theme,
@@ -115,14 +115,15 @@ pub(crate) fn draw_cells(
     }
 }
 
-/// Numbers of live copies counted together in one line, from the least to the most.
+/// A range of live replica counts that is shown as one bar.
 struct Group {
     from: usize,
     to: usize,
     count: usize,
 }
 
-/// One group for each number, unless there are more than `lines`: then the last has the rest.
+/// Returns one group per live replica count. If there are more counts than `lines`, the last group
+/// combines the remaining ones.
 fn groups(copies: &Copies, lines: usize) -> Vec<Group> {
     if lines == 0 {
         return Vec::new();
@@ -167,7 +168,8 @@ fn copies_line(copies: &Copies, group: &Group, theme: &Theme, area: Rect, buf: &
     put(buf, area, x, area.y, &tail, if group.count > 0 { style } else { Style::new() });
 }
 
-/// Cells a row has: a power of two, so that a cell's place can be read as a prefix.
+/// Returns the number of cells per row. It is a power of two, so that a cell's position corresponds
+/// to a token prefix.
 fn per_row(width: u16) -> usize {
     let room = usize::from(width).saturating_sub(8);
     if room == 0 { 1 } else { 1 << room.ilog2() }

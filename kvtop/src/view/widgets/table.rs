@@ -10,17 +10,17 @@ use proto::v1::NodeState;
 use ratatui_core::layout::Rect;
 use ratatui_core::style::{Modifier, Style};
 
-/// Columns between two columns.
+/// Number of spaces between table columns.
 const GAP: usize = 2;
 
-/// What a cell may look at besides its node.
+/// The context available to a cell renderer in addition to its row.
 pub(crate) struct At<'a> {
-    /// Now, on the viewpoint's clock.
+    /// The displayed time on the connected node's clock.
     pub(crate) now: Millis,
-    /// Now, on this machine's.
+    /// The displayed time on the local clock.
     pub(crate) shown: Millis,
     pub(crate) cluster: &'a Cluster,
-    /// The column that rows are sorted by, and whether from its other end.
+    /// The sort column, and whether the order is reversed.
     sort: Option<(Sort, bool)>,
 }
 
@@ -34,20 +34,21 @@ impl<'a> At<'a> {
 
 pub(crate) struct Column<Row = Node> {
     pub(crate) title: &'static str,
-    /// The greatest goes first when it gets narrow; 0 stays.
+    /// The drop order when space is short. The highest rank is dropped first, and rank 0 is always
+    /// kept.
     pub(crate) rank: u8,
-    /// Width it has even when its content is short, so that columns do not wander.
+    /// The minimum width, which keeps columns from shifting as their contents change.
     pub(crate) least: usize,
     pub(crate) right: bool,
     pub(crate) cell: fn(&Row, &At<'_>) -> (String, Level),
 }
 
-/// Lines that have a row for every node, and the head.
+/// Returns the height needed for the header and one row per node.
 pub(crate) fn wanted(app: &App) -> u16 {
     u16::try_from(app.nodes().len()).unwrap_or(u16::MAX - 2) + 1
 }
 
-/// Draws the nodes in their order on screen into `area`.
+/// Draws the nodes into `area` in display order.
 pub(crate) fn render(
     app: &App,
     cluster: &Cluster,
@@ -70,7 +71,7 @@ pub(crate) fn render(
         buf.spot(Rect { y, height: 1, ..area }, Target::Node(node.uid.clone()));
     }
     if nodes.is_empty() && !app.filter.is_empty() {
-        let text = format!("no node for which \"{}\" holds", app.filter.text());
+        let text = format!("no nodes match \"{}\"", app.filter.text());
         put(buf, area, area.x + 1, area.y + 1, &text, theme.dim());
     }
     if shown.rest > 0 {
@@ -79,19 +80,19 @@ pub(crate) fn render(
     }
 }
 
-/// Rows that are no nodes, shown from number `from` on.
+/// A scrollable table of arbitrary rows, displayed starting at row `from`.
 pub(crate) struct List<'a, Row: 'static> {
     pub(crate) rows: &'a [Row],
     pub(crate) from: usize,
-    /// The row that is marked, and always visible.
+    /// The selected row, which is always kept visible.
     pub(crate) chosen: Option<usize>,
-    /// What they are.
+    /// The plural noun for the rows, used in the "more" line.
     pub(crate) what: &'static str,
     pub(crate) columns: &'static [Column<Row>],
 }
 
 impl<Row> List<'_, Row> {
-    /// Draws as many as there are lines, and how many there are besides.
+    /// Draws as many rows as fit, followed by the number of hidden rows.
     pub(crate) fn draw(&self, at: &At<'_>, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
         let room = usize::from(area.height).saturating_sub(1);
         let fits = self.rows.len() <= room;
@@ -102,14 +103,14 @@ impl<Row> List<'_, Row> {
         let visible: Vec<&Row> = self.rows[from..from + taken].iter().collect();
         draw(&visible, here, self.columns, at, theme, area, buf);
         if !fits && room > 0 {
-            let above = if from > 0 { format!(", {from} of them above") } else { String::new() };
+            let above = if from > 0 { format!(", {from} above") } else { String::new() };
             let text = format!("… {} more {}{above}", self.rows.len() - taken, self.what);
             put(buf, area, area.x + 1, area.bottom() - 1, &text, theme.dim());
         }
     }
 }
 
-/// Head and rows, the row number `here` as the selected one.
+/// Draws the header and the rows, highlighting the row at index `here`.
 fn draw<Row>(
     rows: &[&Row],
     here: Option<usize>,
@@ -128,11 +129,11 @@ fn draw<Row>(
     }
 }
 
-/// Which rows are visible.
+/// The range of visible rows.
 struct Shown {
     from: usize,
     rows: usize,
-    /// Nodes for which there is no row; one line tells their number.
+    /// Number of nodes that do not fit. A summary line reports this count.
     rest: usize,
 }
 
@@ -152,11 +153,11 @@ fn rest(nodes: &[&Node], shown: &Shown) -> String {
     let up = hidden.filter(|node| node.state() == NodeState::Up).count();
     match shown.rest - up {
         0 => format!("… {} more, all up", shown.rest),
-        not_up => format!("… {} more, {not_up} of them not up", shown.rest),
+        not_up => format!("… {} more, {not_up} not up", shown.rest),
     }
 }
 
-/// The columns there is room for, each with its width.
+/// Returns the columns that fit, each with its width.
 fn fitting<Row>(
     columns: &'static [Column<Row>],
     rows: &[&Row],
@@ -195,7 +196,7 @@ fn head<Row>(
         if let Some(sort) = Sort::of_head(column.title) {
             let place = Rect { x, width: *width as u16, height: 1, ..area };
             buf.spot(place.intersection(area), Target::Sort(sort));
-            // In the gap before the word: no column gets wider for it.
+            // Draw the sort marker in the gap before the header so that the column does not widen.
             let start = x + (text.len() - text.trim_start().len()) as u16 - 1;
             if let Some((_, reversed)) = at.sort.filter(|(by, _)| *by == sort) {
                 let mark = if reversed { "↑" } else { "↓" };
@@ -221,14 +222,14 @@ fn draw_row<Row>(
     let mut x = area.x + 1;
     for (column, width) in columns {
         let (text, level) = (column.cell)(row, at);
-        // Beside what is known it steps back.
+        // Dim unknown values so that known ones stand out.
         let style = if level == Level::Unknown { theme.dim() } else { theme.level(level) };
         put(buf, area, x, area.y, &aligned(&text, *width, column.right), style);
         x = x.saturating_add((width + GAP) as u16);
     }
     if selected {
         put(buf, area, area.x, area.y, ">", Style::new());
-        // What is dim would stand on a ground of its own.
+        // Clear dimming, which in reverse video would give those cells a different background.
         buf.set_style(area, theme.reversed().remove_modifier(Modifier::DIM));
     }
 }

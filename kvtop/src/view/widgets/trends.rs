@@ -12,13 +12,13 @@ use crate::view::number::{UNKNOWN, count, duration, latency, rate, rate_per_s};
 use crate::view::theme::{Theme, sign};
 use ratatui_core::layout::Rect;
 
-/// Charts beside each other.
+/// Number of charts per row.
 const COLUMNS: usize = 4;
 
-/// Lines of a chart: with fewer it says nothing, with more it says no more.
+/// Minimum and maximum useful height of a chart, in lines.
 const LINES: (u16, u16) = (3, 9);
 
-/// Some charts of the same time, the most important first.
+/// A set of charts for the same time window, most important first.
 pub(crate) struct Trends<'a> {
     cluster: &'a Cluster,
     window: Window,
@@ -26,35 +26,36 @@ pub(crate) struct Trends<'a> {
     all: Vec<Trend<'a>>,
 }
 
-/// One thing over time.
+/// A chart of one metric over time.
 struct Trend<'a> {
     name: &'static str,
     now: String,
     level: Level,
     shows: Shows<'a>,
-    /// Its greatest value in words.
+    /// The formatter for the maximum value.
     words: Words,
 }
 
-/// Where its values are.
+/// The source of a chart's values.
 enum Shows<'a> {
     Rate(fn(&Rates) -> f64),
-    /// What 99% of the requests did not exceed, and 50%: of puts, or of gets.
+    /// The p99 and p50 latency of puts if true, otherwise of gets.
     Latency(bool),
     Gauge(fn(&Gauges) -> Option<f64>),
-    /// The same in percent.
+    /// A gauge in percent, drawn on a fixed scale from 0 to 100.
     Part(fn(&Gauges) -> Option<f64>),
     Node(Option<&'a NodeSeries>, Measure),
 }
 
 impl<'a> Trends<'a> {
-    /// Charts end with the last sample there is, though the cluster on screen may be of before.
+    /// Creates the chart set. Charts end at the latest sample, even while an earlier cluster state
+    /// is displayed.
     fn new(app: &App, cluster: &'a Cluster, all: Vec<Trend<'a>>) -> Self {
         let last = cluster.history.end().unwrap_or(0).max(cluster.received_at);
         Self { cluster, window: app.window(last), marked: app.marked(cluster), all }
     }
 
-    /// Of the whole cluster.
+    /// Returns the cluster-wide charts for the overview.
     pub(crate) fn of_cluster(app: &App, cluster: &'a Cluster) -> Self {
         let slowest = |puts| quantile(app, cluster, puts, 0.99);
         let last = cluster.measured();
@@ -69,7 +70,7 @@ impl<'a> Trends<'a> {
             worst_lag(cluster),
             match last.moved {
                 Some(moved) => {
-                    Trend::new("Moved", as_percent(moved), Shows::Part(|it| it.moved), as_percent)
+                    Trend::new("Transferred", as_percent(moved), Shows::Part(|it| it.moved), as_percent)
                 }
                 None => fullest_disk(cluster),
             },
@@ -77,17 +78,17 @@ impl<'a> Trends<'a> {
         Self::new(app, cluster, all)
     }
 
-    /// Of what requests tell.
+    /// Returns the charts for the requests view.
     pub(crate) fn of_requests(app: &App, cluster: &'a Cluster) -> Self {
         Self::new(app, cluster, requests(cluster).into())
     }
 
-    /// Of what is missing somewhere.
+    /// Returns the charts for the lag view.
     pub(crate) fn of_lag(app: &App, cluster: &'a Cluster) -> Self {
         Self::new(app, cluster, vec![worst_lag(cluster), kept_for_others(cluster)])
     }
 
-    /// Of one node.
+    /// Returns the charts for one node.
     pub(crate) fn of_node(app: &App, cluster: &'a Cluster, node: &Node) -> Self {
         let series = cluster.series(node);
         let load =
@@ -111,14 +112,14 @@ impl<'a> Trends<'a> {
             trend("Failures", load(|it| rate(it.rates.failures) + "/s"), Measure::Failures, rate),
             trend("Lag", lag, Measure::Lag, as_duration),
             trend("Disk", disk, Measure::Disk, as_percent),
-            trend("Keeps for others", kept, Measure::Kept, as_count),
+            trend("Hints held", kept, Measure::Kept, as_count),
         ];
         all[5].level = lag_level;
         all[6].level = node.disk_level();
         Self::new(app, cluster, all)
     }
 
-    /// Bands of charts that fit into so many lines, borders included.
+    /// Returns the rows of chart panes that fit in `lines` lines, including borders.
     pub(crate) fn bands(&self, width: u16, lines: u16) -> Vec<Band> {
         let columns = self.all.len().clamp(1, COLUMNS);
         let rows = (lines / (LINES.0 + 1)).min(self.all.len().div_ceil(columns) as u16);
@@ -137,7 +138,7 @@ impl<'a> Trends<'a> {
         rows.map(|row| Band::row(row.iter().map(titled).collect(), height)).collect()
     }
 
-    /// Draws the charts of these bands into what is inside of them.
+    /// Draws the charts into the inner areas of their panes.
     pub(crate) fn draw(&self, theme: &Theme, inside: &[Rect], buf: &mut Canvas<'_>) {
         for (trend, area) in self.all.iter().zip(inside) {
             let slices = slices(self.window, area.width);
@@ -210,7 +211,7 @@ fn worst_lag(cluster: &Cluster) -> Trend<'_> {
 
 fn kept_for_others(cluster: &Cluster) -> Trend<'_> {
     let kept = cluster.measured().kept.map_or_else(|| UNKNOWN.into(), as_count);
-    Trend::new("Kept for others", kept, Shows::Gauge(|it| it.kept), as_count)
+    Trend::new("Pending hints", kept, Shows::Gauge(|it| it.kept), as_count)
 }
 
 fn fullest_disk(cluster: &Cluster) -> Trend<'_> {
@@ -222,7 +223,7 @@ fn fullest_disk(cluster: &Cluster) -> Trend<'_> {
     Trend { level, ..Trend::new("Fullest disk", text, Shows::Part(|it| it.disk), as_percent) }
 }
 
-// === the greatest value in words ===
+// === value formatters ===
 
 type Words = fn(f64) -> String;
 
