@@ -1,103 +1,131 @@
-//! Draws frames of kvtop as SVG, as they are in a terminal: the pictures of the docs.
+//! Renders the SVG screenshots in the documentation from a kvtop recording.
 //!
-//! `cargo run -p kvtop --features pictures --example pictures -- docs/images` writes them into `docs/images`. Append
-//! `light` for a light background.
+//! Usage: `pictures RECORDING DIRECTORY [light]`. The screenshots show the end of the recording.
+//! `pictures.sh` records a real cluster and then runs this program.
 
-#[path = "../tests/ui/fixture/mod.rs"]
-mod fixture;
-
-use fixture::{Scene, draw, followed_closely};
+use anyhow::{Context, Result, bail, ensure};
 use kvtop::app::App;
 use kvtop::event::Event;
 use kvtop::keymap::Action;
+use kvtop::record::Recording;
 use kvtop::view::theme::{Background, Palette, Theme};
 use ratatui_core::buffer::{Buffer, Cell};
+use ratatui_core::layout::Rect;
 use ratatui_core::style::{Color, Modifier};
 use std::fmt::Write;
-use std::path::PathBuf;
+use std::fs::File;
+use std::io::BufReader;
+use std::path::Path;
 
-/// Size of a cell, and of the letters in it.
+/// The size of the simulated terminal, in cells.
+const TERMINAL: Rect = Rect::new(0, 0, 140, 44);
+
+/// The width and height of a cell, in pixels.
 const CELL: (usize, usize) = (9, 18);
-const LETTERS: usize = 15;
+
+const FONT_SIZE: usize = 15;
 
 type Rgb = (u8, u8, u8);
 
-fn main() -> std::io::Result<()> {
+fn main() -> Result<()> {
     let args: Vec<String> = std::env::args().skip(1).collect();
-    let folder = PathBuf::from(args.first().map_or(".", String::as_str));
-    let light = args.get(1).is_some_and(|ground| ground == "light");
-    let background = if light { Background::Light } else { Background::Dark };
-    let theme = Theme { palette: Palette::Rgb, background, ascii: false };
-    let app = followed_closely(&Scene::new(12, &[7]), 1_500);
-    for (name, view) in [("kvtop-overview", Action::Overview), ("kvtop-ring", Action::Ring)] {
-        let mut app: App = app.clone();
-        for action in [Action::Span, view] {
-            app.update(Event::Key(action), app.now);
+    let (recording, directory, background) = match &args[..] {
+        [recording, directory] => (recording, directory, Background::Dark),
+        [recording, directory, light] if light == "light" => {
+            (recording, directory, Background::Light)
         }
-        let picture = svg(&draw(&app, &theme, 140, 44), background);
-        std::fs::write(folder.join(format!("{name}.svg")), picture)?;
+        _ => bail!("usage: pictures RECORDING DIRECTORY [light]"),
+    };
+    let theme = Theme { palette: Palette::Rgb, background, ascii: false };
+    let mut app = replay(recording).with_context(|| format!("failed to replay {recording}"))?;
+    for (name, view) in [("kvtop-overview.svg", Action::Overview), ("kvtop-ring.svg", Action::Ring)]
+    {
+        app.update(Event::Key(view), app.now);
+        let mut frame = Buffer::empty(TERMINAL);
+        kvtop::view::render(&app, &theme, TERMINAL, &mut frame);
+        let path = Path::new(directory).join(name);
+        std::fs::write(&path, to_svg(&frame, background))
+            .with_context(|| format!("failed to write {}", path.display()))?;
     }
     Ok(())
 }
 
-/// What a cell looks like: letters, ground, and whether they are bold.
+/// Returns the dashboard state at the end of a recording.
+fn replay(path: &str) -> Result<App> {
+    let mut recording = Recording::new(BufReader::new(File::open(path)?))?;
+    let mut app = App::new(&[], 1_000, 0);
+    while let Some((time, event)) = recording.read()? {
+        app.update(Event::Replayed(event, time), time);
+    }
+    ensure!(app.samples > 0, "the recording contains no samples");
+    Ok(app)
+}
+
+/// The resolved colors and weight of a terminal cell.
 #[derive(Clone, Copy, PartialEq)]
-struct Look {
-    ink: Rgb,
-    ground: Rgb,
+struct CellStyle {
+    fg: Rgb,
+    bg: Rgb,
     bold: bool,
 }
 
-fn svg(frame: &Buffer, background: Background) -> String {
-    let (ink, ground) = match background {
+/// Converts a rendered frame to an SVG document.
+fn to_svg(frame: &Buffer, background: Background) -> String {
+    let (fg, bg) = match background {
         Background::Light => ((50, 52, 56), (250, 250, 248)),
         _ => ((205, 207, 211), (22, 24, 28)),
     };
     let (width, height) = (usize::from(frame.area.width), usize::from(frame.area.height));
-    let (across, down) = (width * CELL.0, height * CELL.1);
+    let (svg_width, svg_height) = (width * CELL.0, height * CELL.1);
     let mut out = format!(
-        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {across} {down}\" \
-         font-family=\"DejaVu Sans Mono, Menlo, Consolas, monospace\" font-size=\"{LETTERS}\" \
-         xml:space=\"preserve\"><rect width=\"{across}\" height=\"{down}\" fill=\"{}\"/>\n",
-        hex(ground)
+        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {svg_width} {svg_height}\" \
+         font-family=\"DejaVu Sans Mono, Menlo, Consolas, monospace\" font-size=\"{FONT_SIZE}\">\
+         <rect width=\"{svg_width}\" height=\"{svg_height}\" fill=\"{}\"/>\n",
+        hex(bg)
     );
     for (row, cells) in frame.content.chunks(width).enumerate() {
-        let looks: Vec<Look> = cells.iter().map(|cell| look(cell, ink, ground)).collect();
+        let styles: Vec<CellStyle> = cells.iter().map(|cell| resolve_style(cell, fg, bg)).collect();
         let mut from = 0;
         while from < width {
-            let kind = kind(cells[from].symbol());
+            let kind = glyph_kind(cells[from].symbol());
             let same =
-                |at: &usize| looks[*at] == looks[from] && self::kind(cells[*at].symbol()) == kind;
+                |at: &usize| styles[*at] == styles[from] && glyph_kind(cells[*at].symbol()) == kind;
             let to = (from..width).take_while(same).last().unwrap_or(from) + 1;
-            run(&mut out, &cells[from..to], looks[from], (from, row), ground);
+            draw_run(&mut out, &cells[from..to], styles[from], (from, row), bg);
             from = to;
         }
     }
     out + "</svg>\n"
 }
 
-/// Cells that look the same, as a rectangle of their ground and what stands on it.
-fn run(out: &mut String, cells: &[Cell], look: Look, (column, row): (usize, usize), page: Rgb) {
-    let (x, y, wide) = (column * CELL.0, row * CELL.1, cells.len() * CELL.0);
+/// Draws a run of cells that have the same style and kind: first the background, then the content.
+fn draw_run(
+    out: &mut String,
+    cells: &[Cell],
+    style: CellStyle,
+    (column, row): (usize, usize),
+    page_bg: Rgb,
+) {
+    let (x, y, width) = (column * CELL.0, row * CELL.1, cells.len() * CELL.0);
     let mut block = |y: f64, height: f64, color: Rgb| {
         let color = hex(color);
         let _ = writeln!(
             out,
-            "<rect x=\"{x}\" y=\"{y}\" width=\"{wide}\" height=\"{height}\" fill=\"{color}\"/>"
+            "<rect x=\"{x}\" y=\"{y}\" width=\"{width}\" height=\"{height}\" fill=\"{color}\"/>"
         );
     };
-    if look.ground != page {
-        block(y as f64, CELL.1 as f64, look.ground);
+    if style.bg != page_bg {
+        block(y as f64, CELL.1 as f64, style.bg);
     }
-    if let Some((from, to)) = shape(cells[0].symbol()) {
+    if let Some((from, to)) = block_extent(cells[0].symbol()) {
         let high = CELL.1 as f64;
-        return block(y as f64 + from * high, (to - from) * high, look.ink);
+        return block(y as f64 + from * high, (to - from) * high, style.fg);
     }
-    if kind(cells[0].symbol()) == Kind::Dots {
-        return dots(out, cells, look.ink, (x, y));
+    if glyph_kind(cells[0].symbol()) == GlyphKind::Braille {
+        return draw_braille(out, cells, style.fg, (x, y));
     }
-    if kind(cells[0].symbol()) == Kind::Lines {
-        return lines(out, cells, look.ink, (x, y));
+    if glyph_kind(cells[0].symbol()) == GlyphKind::Border {
+        return draw_borders(out, cells, style.fg, (x, y));
     }
     let text: String = cells.iter().map(Cell::symbol).collect();
     let start = text.len() - text.trim_start().len();
@@ -106,25 +134,26 @@ fn run(out: &mut String, cells: &[Cell], look: Look, (column, row): (usize, usiz
         return;
     }
     let text_width = text.chars().count() * CELL.0;
-    let escaped = text.replace('&', "&amp;").replace('<', "&lt;");
-    let weight = if look.bold { " font-weight=\"bold\"" } else { "" };
+    // Use no-break spaces, because browsers collapse ordinary ones and would misalign the columns.
+    let escaped = text.replace('&', "&amp;").replace('<', "&lt;").replace(' ', "\u{a0}");
+    let weight = if style.bold { " font-weight=\"bold\"" } else { "" };
     let _ = writeln!(
         out,
         "<text x=\"{}\" y=\"{}\" textLength=\"{text_width}\" fill=\"{}\"{weight}>{escaped}</text>",
         x + start * CELL.0,
         y + 14,
-        hex(look.ink)
+        hex(style.fg)
     );
 }
 
-/// Lines from the middle of each cell to its sides, as one path: letters would leave gaps.
-fn lines(out: &mut String, cells: &[Cell], ink: Rgb, (x, y): (usize, usize)) {
+/// Draws box-drawing characters as one path, because font glyphs would leave gaps between cells.
+fn draw_borders(out: &mut String, cells: &[Cell], fg: Rgb, (x, y): (usize, usize)) {
     let mut path = String::new();
     for (at, cell) in cells.iter().enumerate() {
         let (x, middle) = (x + at * CELL.0, (x + at * CELL.0 + 4, y + 9));
         let symbol = cell.symbol();
-        let mut to = |signs: &str, line: String| {
-            if signs.contains(symbol) {
+        let mut to = |symbols: &str, line: String| {
+            if symbols.contains(symbol) {
                 path += &line;
             }
         };
@@ -133,16 +162,16 @@ fn lines(out: &mut String, cells: &[Cell], ink: Rgb, (x, y): (usize, usize)) {
         to("│└┘├┤┴┼┊", format!("M{} {y}h1v10h-1z", middle.0));
         to("│┌┐├┤┬┼┊", format!("M{} {}h1v9h-1z", middle.0, middle.1));
     }
-    let _ = writeln!(out, "<path d=\"{path}\" fill=\"{}\"/>", hex(ink));
+    let _ = writeln!(out, "<path d=\"{path}\" fill=\"{}\"/>", hex(fg));
 }
 
-/// Braille of charts, where dots stand on each other: a dashed line for each of its two columns.
-fn dots(out: &mut String, cells: &[Cell], ink: Rgb, (x, y): (usize, usize)) {
-    const SIDES: [u32; 2] = [0x47, 0xb8];
+/// Draws the braille characters of a chart, with a dashed line for each column of dots.
+fn draw_braille(out: &mut String, cells: &[Cell], fg: Rgb, (x, y): (usize, usize)) {
+    const COLUMN_MASKS: [u32; 2] = [0x47, 0xb8];
     let mut path = String::new();
     for (at, cell) in cells.iter().enumerate() {
         let bits = cell.symbol().chars().next().map_or(0, |c| u32::from(c) - 0x2800);
-        for (side, mask) in SIDES.into_iter().enumerate() {
+        for (side, mask) in COLUMN_MASKS.into_iter().enumerate() {
             let high = (bits & mask).count_ones() as f64;
             if high > 0.0 {
                 let right = (x + at * CELL.0) as f64 + 2.2 + 4.5 * side as f64;
@@ -151,29 +180,29 @@ fn dots(out: &mut String, cells: &[Cell], ink: Rgb, (x, y): (usize, usize)) {
         }
     }
     let dashes = "stroke-width=\"2\" stroke-dasharray=\"2 2.5\"";
-    let _ = writeln!(out, "<path d=\"{path}\" stroke=\"{}\" {dashes}/>", hex(ink));
+    let _ = writeln!(out, "<path d=\"{path}\" stroke=\"{}\" {dashes}/>", hex(fg));
 }
 
-/// What is drawn in one go.
+/// The kind of character in a cell, which determines how it is drawn.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Kind {
+enum GlyphKind {
     Text,
-    Lines,
-    Dots,
-    Shape(f64, f64),
+    Border,
+    Braille,
+    Block(f64, f64),
 }
 
-fn kind(symbol: &str) -> Kind {
-    match (shape(symbol), symbol.chars().next()) {
-        (Some((from, to)), _) => Kind::Shape(from, to),
-        (None, Some('\u{2800}'..='\u{28ff}')) => Kind::Dots,
-        (None, Some('\u{2500}'..='\u{257f}')) => Kind::Lines,
-        _ => Kind::Text,
+fn glyph_kind(symbol: &str) -> GlyphKind {
+    match (block_extent(symbol), symbol.chars().next()) {
+        (Some((from, to)), _) => GlyphKind::Block(from, to),
+        (None, Some('\u{2800}'..='\u{28ff}')) => GlyphKind::Braille,
+        (None, Some('\u{2500}'..='\u{257f}')) => GlyphKind::Border,
+        _ => GlyphKind::Text,
     }
 }
 
-/// Part of its cell, from above, that a block fills.
-fn shape(symbol: &str) -> Option<(f64, f64)> {
+/// Returns the top and bottom of a block character as fractions of the cell height.
+fn block_extent(symbol: &str) -> Option<(f64, f64)> {
     const HEIGHTS: [&str; 8] = ["▁", "▂", "▃", "▄", "▅", "▆", "▇", "█"];
     if symbol == "▀" {
         return Some((0.0, 0.5));
@@ -182,21 +211,21 @@ fn shape(symbol: &str) -> Option<(f64, f64)> {
     Some((1.0 - eighths as f64 / 8.0, 1.0))
 }
 
-fn look(cell: &Cell, ink: Rgb, ground: Rgb) -> Look {
+fn resolve_style(cell: &Cell, fg: Rgb, bg: Rgb) -> CellStyle {
     let rgb = |color: Color, or: Rgb| match color {
         Color::Rgb(r, g, b) => (r, g, b),
         _ => or,
     };
     let has = |modifier| cell.modifier.contains(modifier);
-    let (mut ink, mut ground) = (rgb(cell.fg, ink), rgb(cell.bg, ground));
+    let (mut fg, mut bg) = (rgb(cell.fg, fg), rgb(cell.bg, bg));
     if has(Modifier::DIM) {
         let half = |a: u8, b: u8| ((u16::from(a) + u16::from(b)) / 2) as u8;
-        ink = (half(ink.0, ground.0), half(ink.1, ground.1), half(ink.2, ground.2));
+        fg = (half(fg.0, bg.0), half(fg.1, bg.1), half(fg.2, bg.2));
     }
     if has(Modifier::REVERSED) {
-        (ink, ground) = (ground, ink);
+        (fg, bg) = (bg, fg);
     }
-    Look { ink, ground, bold: has(Modifier::BOLD) }
+    CellStyle { fg, bg, bold: has(Modifier::BOLD) }
 }
 
 fn hex((r, g, b): Rgb) -> String {
