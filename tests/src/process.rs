@@ -110,7 +110,7 @@ impl Node {
                 return Some(false);
             }
             // The node binds its port before it opens its store.
-            let is_open = self.log()[told..].contains(" listens ");
+            let is_open = reports_listening(&self.log()[told..]);
             (is_open && std::net::TcpStream::connect(&self.address).is_ok()).then_some(true)
         })
     }
@@ -193,6 +193,12 @@ impl Node {
         let failed = self.has_ended().filter(|status| !status.success() && !self.is_exit_expected);
         self.unexpected_exit = self.unexpected_exit.or(failed);
     }
+}
+
+/// Returns whether `log` contains the startup line, in its current wording or that of earlier
+/// releases.
+pub fn reports_listening(log: &str) -> bool {
+    log.contains(" listening ") || log.contains(" listens ")
 }
 
 impl Drop for Node {
@@ -346,7 +352,11 @@ impl Cluster {
     /// If any peer connection uses gRPC.
     pub fn is_linked_without_grpc(&self) {
         for node in &self.nodes {
-            assert!(!node.log().contains("an older kvd is there"), "{}", node.log());
+            let log = node.log();
+            // Earlier releases log the second wording.
+            for warning in ["peer runs an older kvd version", "an older kvd is there"] {
+                assert!(!log.contains(warning), "{log}");
+            }
         }
     }
 

@@ -175,7 +175,7 @@ fn who_says_nothing_in_time_is_not_waited_for() {
     let node = &secured.nodes[0];
     until_closed(&node.address, b"\x16\x03\x01");
     eventually("the timeout to be logged", || {
-        node.log().contains("no handshake within 5 s").then_some(())
+        node.log().contains("TLS handshake timed out after 5 s").then_some(())
     });
     // A plaintext HTTP/1.1 client gets an error in its own protocol.
     let heard = until_closed(&node.address, b"GET / HTTP/1.1\r\nhost: x\r\n\r\n");
@@ -212,7 +212,7 @@ fn who_does_not_take_what_it_asked_for_is_cut_off() {
     let mut stream = TcpStream::connect(&node.address).unwrap();
     ask_for_all(&mut stream, &large).unwrap();
     eventually("the slow reader to be logged", || {
-        node.log().contains("it takes what it asked for too slowly").then_some(())
+        node.log().contains("the client is transferring data too slowly").then_some(())
     });
     eventually("the socket to be closed", || (open_files(node) <= files).then_some(()));
     drop(stream); // keep the client side open until now
@@ -225,7 +225,7 @@ fn who_begins_handshakes_and_ends_none_keeps_nobody_else_out() {
     let silent = |_| TcpStream::connect(&node.address).unwrap();
     let silent: Vec<TcpStream> = (0..40).map(silent).collect();
     eventually("the rejection to be logged", || {
-        node.log().contains("it connects too often at once").then_some(())
+        node.log().contains("too many concurrent TLS handshakes from this address").then_some(())
     });
     // All connections come from one address, so a new one is accepted once these are closed.
     drop(silent);
@@ -292,7 +292,7 @@ fn one_address_has_so_many_connections_and_then_no_more() {
     // The connection of the kvctl that formed the cluster may not be closed yet.
     let mut held: Vec<Client> = (0..8).map(|_| eventually("a free connection slot", || connect().ok())).collect();
     assert!(connect().is_err());
-    let says = "it has 8 connections, as many as one address may have";
+    let says = "the limit of 8 connections per address has been reached";
     eventually("the rejection to be logged", || cluster.nodes[0].log().contains(says).then_some(()));
     // Closing a connection frees its slot.
     held.pop();
@@ -319,12 +319,12 @@ fn who_connects_again_and_again_waits_and_is_served() {
     }
     let at_least = Duration::from_secs(1) * (TIMES - BURST - 1) / PER_SECOND;
     assert!(begun.elapsed() >= at_least, "{:?}", begun.elapsed());
-    let says = format!("waits: it connects more than {PER_SECOND} times a second");
+    let says = format!("delayed: more than {PER_SECOND} new connections per second");
     assert!(node.log().contains(&says), "{}", node.log());
     // The number of waiting connections is also limited.
     let connect = |_| TcpStream::connect(&node.address).unwrap();
     let at_once: Vec<TcpStream> = (0..3 * BURST + 64).map(connect).collect();
-    let says = format!("is refused: it connects more than {PER_SECOND} times a second");
+    let says = format!("rejected: more than {PER_SECOND} new connections per second");
     eventually("the rejection to be logged", || node.log().contains(&says).then_some(()));
     drop(at_once);
 }

@@ -151,7 +151,7 @@ fn the_next_backup_has_what_changed_and_stands_alone() {
     let create = run(cluster.kvctl(&["backup", "create", at]));
     exits(&create, 0);
     // Five values of 8 bytes.
-    assert!(text(&create.stderr).contains(", 40 B of them read"), "{}", text(&create.stderr));
+    assert!(text(&create.stderr).contains("(40 B read from the cluster)"), "{}", text(&create.stderr));
     let list = json(&ok(cluster.kvctl(&["backup", "list", at, "-o", "json"])));
     let ids = list["data"].as_array().unwrap();
     assert_eq!((ids.len(), &ids[1]["keyspaces"][0]["keys"]), (2, &"2002".into()));
@@ -208,7 +208,7 @@ fn a_backup_that_may_lack_something_says_so() {
     cluster.nodes[2].kill();
     let create = run(cluster.kvctl(&["backup", "create", at, "--timeout", "1s"]));
     exits(&create, 12);
-    assert!(text(&create.stderr).contains("missing: n3"), "{}", text(&create.stderr));
+    assert!(text(&create.stderr).contains("unavailable nodes: n3"), "{}", text(&create.stderr));
     let list = json(&ok(cluster.kvctl(&["backup", "list", at, "-o", "json"])));
     let made = &list["data"][0];
     assert_eq!((&made["complete"], &made["missing"][0]), (&false.into(), &"n3".into()));

@@ -168,7 +168,7 @@ fn while_one_is_frozen(nodes: usize, batch: impl Fn(&Cluster, usize, &[String]))
     assert!(put_all(&cluster, 0, puts).iter().all(Result::is_ok));
     for via in 0..nodes - 1 {
         (0..nodes).for_each(|via| cluster.wait_until_up(via, &names));
-        let broke = format!("the link to n{nodes} broke");
+        let broke = format!("lost peer connection to n{nodes}");
         let given_up = || cluster.nodes[via].log().matches(&broke).count();
         let before = given_up();
         cluster.nodes[nodes - 1].signal(Signal::STOP);

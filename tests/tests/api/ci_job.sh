@@ -77,6 +77,6 @@ step dump and compare
 kvctl --endpoint "$n5" dump --hash | sort > after
 cmp before after
 kvctl bench f --keys 100 --clients 4 --for 500ms --warm-up none --verify > report
-grep 'every acknowledged put is there' report >&2
+grep 'all acknowledged puts are present' report >&2
 kvctl --endpoint "$n2" dump --hash | sort | cmp before -
 echo done

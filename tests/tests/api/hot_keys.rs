@@ -92,7 +92,7 @@ fn a_node_that_is_busy_with_one_group_is_warned_of() {
     assert!(pinned.status.success(), "{}", text(&pinned.stderr));
     put_all(&cluster);
     let verdict = || json(&ok(cluster.kvctl(&["status", "-o", "json"])))["data"]["verdict"].clone();
-    let is_told = || verdict().to_string().contains("n1 is busy with one group of events");
+    let is_told = || verdict().to_string().contains("n1 has a hot group in events");
     assert!(!is_told());
     under_load(&cluster, || {
         eventually("a warning", || is_told().then_some(()));

@@ -206,7 +206,7 @@ fn what_is_wrong_is_refused_in_words_and_stores_nothing() {
     let large = vec![0; 9 * 1024 * 1024];
     for (method, path, headers, body, status, says) in [
         ("GET", "/v1/kv/default/%4", &[][..], &b""[..], 400, "percent"),
-        ("GET", "/v1/kv/default/k?R=1", &[], b"", 400, "there are r, timeout"),
+        ("GET", "/v1/kv/default/k?R=1", &[], b"", 400, "the supported parameters are r, timeout"),
         ("GET", "/v1/kv/default/k?r=9", &[], b"", 400, "QUORUM_INVALID"),
         ("PUT", "/v1/kv/default/k?w=0", &[], b"v", 400, "QUORUM_INVALID"),
         ("PUT", "/v1/kv/default/k?timeout=5", &[], b"v", 400, "500ms"),

@@ -87,9 +87,9 @@ fn what_cannot_be_grouped_or_ordered_is_refused_with_what_to_do() {
         text(&output.stderr)
     };
     let error = refused(&["put", "-k", "events", "ann", "v", "--blind"]);
-    assert!(error.contains("lie in groups") && error.contains("GROUP/KEY"), "{error}");
+    assert!(error.contains("uses key groups") && error.contains("GROUP/KEY"), "{error}");
     let error = refused(&["ls", "-k", "events", "ann", "--reverse"]);
-    assert!(error.contains("has to name one"), "{error}");
+    assert!(error.contains("the prefix must include a group"), "{error}");
     let error = refused(&["ls", "k/", "--from", "a"]);
     assert!(error.contains("--group-by /"), "{error}");
     for mark in ["a", "ä", " "] {
@@ -144,12 +144,14 @@ fn a_listing_never_misses_what_was_acknowledged_while_replicas_were_away() {
 
 #[test]
 fn a_replica_that_lacks_a_part_of_a_large_group_gets_it() {
-    let mut cluster = Cluster::start_with(3, |node| {
-        node.env.push(("KVD_REPAIR_EVERY", "1s".to_owned()));
-        node.env.push(("KVD_HINTS_MAX_MIB", "0".to_owned()));
-    });
+    let mut cluster =
+        Cluster::start_with(3, |node| node.env.push(("KVD_REPAIR_EVERY", "1s".to_owned())));
     ok(cluster.kvctl(&CREATE));
     load(&cluster, 0, names(0..3000).into_iter(), "old");
+    // Pause hinted handoff, so that only anti-entropy can deliver the writes that n3 misses.
+    for node in ["n1", "n2"] {
+        ok(cluster.kvctl(&["hints", "pause", "--node", node]));
+    }
     cluster.nodes[2].kill();
     load(&cluster, 0, names(1500..1510).into_iter(), "new");
     cluster.nodes[2].start();

@@ -123,7 +123,7 @@ fn grows(cluster: &mut Cluster, terminal: &Terminal) {
     let new = cluster.more();
     let member = format!("{}={}", cluster.nodes[new].name, cluster.nodes[new].address);
     terminal.types("1a");
-    terminal.shows(&["Change cluster test", "> add a node"]);
+    terminal.shows(&["Actions for cluster test", "> add a node"]);
     terminal.presses(&["Enter"]);
     terminal.types(&member);
     terminal.presses(&["Enter"]);
@@ -132,12 +132,14 @@ fn grows(cluster: &mut Cluster, terminal: &Terminal) {
     let told = text(&dry.stdout);
     let safety = told.lines().find(|line| line.contains("safety")).expect("the plan has a safety line");
     let words = safety.trim().trim_start_matches("safety").trim();
+    // The peak disk usage can change between the two plans, so its percentage is not compared.
+    let words = words.trim_end_matches('%').trim_end_matches(|it: char| it.is_ascii_digit());
     assert!(terminal.screen().contains(words), "kvtop must show the same text as kvctl: {words}");
     terminal.presses(&["Tab", "Enter"]);
-    terminal.shows(&["has begun"]);
+    terminal.shows(&[" started: "]);
     terminal.presses(&["Enter"]);
     terminal.types("7");
-    terminal.shows(&["nothing moves", "done", &format!("+ {}", cluster.nodes[new].name)]);
+    terminal.shows(&["no operation in progress", "done", &format!("+ {}", cluster.nodes[new].name)]);
     terminal.types("1");
     terminal.shows(&["all 4 nodes up"]);
 }
@@ -150,11 +152,11 @@ fn a_signal_gives_the_terminal_back_while_a_command_runs() {
     terminal.shows(&["1 node"]);
     terminal.types(":put key value");
     terminal.presses(&["Enter"]);
-    terminal.shows(&["this may change the cluster", "nothing was run"]);
+    terminal.shows(&["this command may change the cluster", "nothing was run"]);
     terminal.presses(&["Escape"]);
     terminal.types(":status --watch=1s -o jsonl");
     terminal.presses(&["Enter"]);
-    terminal.shows(&["runs", "kvctl.status"]);
+    terminal.shows(&["running", "kvctl.status"]);
     let shell = terminal.tmux(&["display-message", "-p", "#{pane_pid}"]);
     let kvtop = children(shell.trim()).pop().expect("kvtop is running");
     let kvctl = children(&kvtop).pop().expect("kvctl is running");

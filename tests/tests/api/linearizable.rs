@@ -362,7 +362,7 @@ fn lose_all(cluster: &mut Cluster, victim: usize) {
     // Check the node's own log, because the other nodes' view of it may be stale.
     let node = &cluster.nodes[victim];
     eventually("the node to count toward read quorums again", || {
-        node.log()[told..].contains("gets count this node again").then_some(())
+        node.log()[told..].contains("this node counts toward read quorums again").then_some(())
     });
     all_up(cluster);
 }

@@ -111,8 +111,8 @@ fn cluster(nodes: usize, collector: &TcpListener) -> Cluster {
 fn exports_spans(cluster: &Cluster) -> bool {
     eventually("the node to log whether it exports spans", || {
         let log = cluster.nodes[0].log();
-        let is_disabled = log.contains("built without the feature otlp");
-        (is_disabled || log.contains("spans go to the collector")).then_some(!is_disabled)
+        let is_disabled = log.contains("built without the otlp feature");
+        (is_disabled || log.contains("exporting spans to the OTLP collector")).then_some(!is_disabled)
     })
 }
 

@@ -27,7 +27,7 @@ fn a_slow_request_is_logged_with_its_trace_and_with_who_was_slow() {
     cluster.nodes[2].signal(Signal::STOP);
     assert_eq!(put("/v1/kv/default/slow?w=3&timeout=600ms").status, 504);
     let told = line(node, &["slow put", "key=\"slow\""]);
-    for words in [TRACE, "WARN", "own disk", "n2 ", "n3 ", "failed=\"QUORUM_UNMET\"", "took_ms="] {
+    for words in [TRACE, "WARN", "local disk", "n2 ", "n3 ", "failed=\"QUORUM_UNMET\"", "took_ms="] {
         assert!(told.contains(words), "{words}: {told}");
     }
 
@@ -76,7 +76,7 @@ fn what_other_nodes_do_for_a_request_is_logged_there_with_its_trace() {
         });
         assert_eq!(told.matches(&trace).count(), 1, "{told}");
         for words in
-            ["until its turn; own disk ", "keyspace=\"pairs\"", "key=\"large\"", "took_ms="]
+            ["queued; local disk ", "keyspace=\"pairs\"", "key=\"large\"", "took_ms="]
         {
             assert!(told.contains(words), "{words}: {told}");
         }

@@ -140,21 +140,21 @@ fn what_can_be_no_set_is_refused_with_what_to_do() {
     let create = "kvctl keyspaces create sets --n 1 --group-by /";
     let error = refused(&cluster, 2, &["sadd", "tags", "red"]);
     assert!(
-        error.contains("keyspace default can have no sets") && error.contains(create),
+        error.contains("keyspace default does not support sets") && error.contains(create),
         "{error}"
     );
     let error = refused(&cluster, 3, &["-k", "sets", "smembers", "tags"]);
-    assert!(error.contains("no keyspace sets") && error.contains(create), "{error}");
+    assert!(error.contains("keyspace sets does not exist") && error.contains(create), "{error}");
     ok(cluster.kvctl(&["keyspaces", "create", "sets", "--group-by", "/", "--n", "1"]));
     let error = refused(&cluster, 2, &["srem", "tags", "red"]);
-    assert!(error.contains("the same with --keyspace sets"), "{error}");
+    assert!(error.contains("run the command with --keyspace sets"), "{error}");
 
     let error = refused(&cluster, 2, &["-k", "sets", "sadd", "a/b", "c"]);
     assert!(error.contains("such as a:b"), "{error}");
     let error = refused(&cluster, 2, &["-k", "sets", "smembers", ""]);
-    assert!(error.contains("a variable that is not set"), "{error}");
+    assert!(error.contains("an unset shell variable"), "{error}");
     let error = refused(&cluster, 2, &["-k", "sets", "sadd", "a", "b", ""]);
-    assert!(error.contains("a variable that is not set"), "{error}");
+    assert!(error.contains("an unset shell variable"), "{error}");
     assert_eq!(by(&cluster, 0, &["smembers", "a"]), "");
 }
 
@@ -170,7 +170,7 @@ fn members_that_failed_are_named_and_the_others_are_added() {
 
     by(&cluster, 0, &["put", "s/b", "a value"]);
     let error = refused(&cluster, 12, &["-k", "sets", "sadd", "s", "a", "b", "c"]);
-    assert!(error.contains("s/b has a value"), "{error}");
+    assert!(error.contains("s/b already has a value"), "{error}");
     assert_eq!(by(&cluster, 0, &["get", "s/b"]), "a value");
     assert_eq!(by(&cluster, 0, &["smembers", "s"]), "a\nb\nc\n");
 }

@@ -102,7 +102,7 @@ fn who_is_refused_is_told_why_and_so_is_the_nodes_log() {
         10,
         &["error[TLS]", "speaks TLS", "try    kvctl --tls-ca FILE status"],
     );
-    wait_for_log(node, "it speaks no TLS, and this port nothing else");
+    wait_for_log(node, "the client does not use TLS, which this port requires");
 
     // A CA that did not sign the node's certificate.
     let stranger = Ca::new("somebody else");
@@ -112,24 +112,24 @@ fn who_is_refused_is_told_why_and_so_is_the_nodes_log() {
     fails(
         status(&trusts_another),
         10,
-        &["no CA trusted here has signed", "the CA that signed the nodes' certificates"],
+        &["not signed by a trusted CA", "the CA that signed the node certificates"],
     );
-    wait_for_log(node, "refuses this side's certificate: signed by no CA it trusts");
+    wait_for_log(node, "rejected our certificate: it is not signed by a CA that the peer trusts");
 
     // A client certificate signed by an untrusted CA.
     let forged = signed(&stranger, &ca, dir, "forged", &Leaf::client("admin"));
     fails(
         status(&forged),
         10,
-        &["refuses this side's certificate", "a certificate that a CA of the nodes has signed"],
+        &["rejected our certificate", "signed by a CA that the nodes trust"],
     );
-    wait_for_log(node, "shows a certificate that no CA trusted here has signed");
+    wait_for_log(node, "presented a certificate that is not signed by a trusted CA");
 
     // A client without a certificate is accepted, because access control is not configured.
     ok(status(&ClientFiles { ca: Some(ca), ..Default::default() }));
     // Missing or invalid files are reported before anything is sent.
     let absent = ClientFiles { ca: Some("/nonexistent/ca.pem".into()), ..Default::default() };
-    fails(status(&absent), 2, &["/nonexistent/ca.pem cannot be read"]);
+    fails(status(&absent), 2, &["cannot read /nonexistent/ca.pem"]);
 }
 
 #[test]
@@ -147,15 +147,14 @@ fn certificates_that_are_not_good_today_are_refused_in_words() {
 
     // Invalid server certificates. kvd refuses to start with these, so a mock server presents them.
     for (file, leaf, says) in [
-        ("expired", expired(Leaf::node("n1")), "has expired 60 min ago"),
+        ("expired", expired(Leaf::node("n1")), "expired 60 min ago"),
         ("early", early(Leaf::node("n1")), "is not valid yet"),
-        ("elsewhere", elsewhere, "is for db1.example.net, not for 127.0.0.1"),
+        ("elsewhere", elsewhere, "presented a certificate for db1.example.net, not for 127.0.0.1"),
     ] {
         let (cert, key) = ca.sign(dir, file, &leaf);
         let address = serve_tls(&cert, &key);
         let files = ClientFiles { ca: Some(ca_file.clone()), ..Default::default() };
-        let said = says.replace("is for", "shows a certificate for");
-        fails(Kvctl::new(dir, &address, &["status"]).secured_by(&files), 10, &[&said]);
+        fails(Kvctl::new(dir, &address, &["status"]).secured_by(&files), 10, &[says]);
     }
 
     // Invalid client certificates.
@@ -166,13 +165,13 @@ fn certificates_that_are_not_good_today_are_refused_in_words() {
     node.secure(dir);
     node.start();
     for (file, leaf, log) in [
-        ("late", expired(Leaf::client("admin")), "it shows a certificate that has expired"),
-        ("soon", early(Leaf::client("admin")), "it shows a certificate that is not valid yet"),
-        ("server", server, "it shows a certificate whose extendedKeyUsage is for something else"),
+        ("late", expired(Leaf::client("admin")), "client presented a certificate that expired"),
+        ("soon", early(Leaf::client("admin")), "client presented a certificate that is not valid yet"),
+        ("server", server, "client presented a certificate whose extendedKeyUsage does not allow this use"),
     ] {
         let files = signed(&ca, &ca_file, dir, file, &leaf);
         let status = Kvctl::new(dir, &node.address, &["status"]).secured_by(&files);
-        fails(status, 10, &["refuses this side's certificate"]);
+        fails(status, 10, &["rejected our certificate"]);
         wait_for_log(&node, log);
     }
 }
@@ -205,8 +204,8 @@ fn tls_to_a_port_in_the_clear_is_told_so() {
     let certs = cluster.dir().join("certs");
     make_certs(&certs, 1, &["admin"]);
     cluster.files = client_files(&certs, "admin");
-    fails(cluster.kvctl(&["status"]), 10, &["speaks no TLS", "without --tls-ca"]);
-    wait_for_log(&cluster.nodes[0], "it speaks TLS, and this port does not");
+    fails(cluster.kvctl(&["status"]), 10, &["does not use TLS", "remove --tls-ca"]);
+    wait_for_log(&cluster.nodes[0], "the client uses TLS, but this port does not");
 }
 
 #[test]
@@ -236,23 +235,24 @@ fn a_node_that_cannot_be_secured_does_not_start_and_says_why() {
     fs::copy(dir.join("client-key.pem"), dir.join("swapped-key.pem")).unwrap();
     fs::write(dir.join("empty.pem"), "").unwrap();
     fs::copy(dir.join("good-key.pem"), dir.join("empty-key.pem")).unwrap();
+    let unreadable = format!("cannot read {}", dir.join("absent.pem").display());
     for (file, says) in [
-        ("expired", "has expired 60 min ago"),
-        ("early", "is not valid yet: by the clock of this machine it will be in"),
-        ("client", "is no node's certificate: among its names (app) there is no node.kvd.internal"),
+        ("expired", "expired 60 min ago"),
+        ("early", "is not valid yet: according to this machine's clock, it becomes valid in"),
+        ("client", "is not a node certificate: its names (app) do not include node.kvd.internal"),
         ("foreign", "was signed by \"another CA\", which is not in"),
-        ("server", "lacks clientAuth in its extendedKeyUsage: nodes are servers and clients"),
+        ("server", "lacks clientAuth in its extendedKeyUsage: nodes act as both servers and clients"),
         ("caller", "lacks serverAuth in its extendedKeyUsage"),
-        ("signer", "is the certificate of a CA"),
-        ("pattern", "among its names (*.kvd.internal) there is no node.kvd.internal"),
+        ("signer", "is a CA certificate"),
+        ("pattern", "its names (*.kvd.internal) do not include node.kvd.internal"),
         (
             "below-past",
-            "certificate of \"middle CA\" between its own and the CA, which has expired 60",
+            "intermediate certificate \"middle CA\", which expired 60",
         ),
-        ("below-servers", "\"middle CA\" between its own and the CA, which lacks clientAuth"),
-        ("swapped", "is not the certificate of the key given with it"),
-        ("empty", "has no certificate in PEM form"),
-        ("absent", "absent.pem cannot be read"),
+        ("below-servers", "intermediate certificate \"middle CA\", which lacks clientAuth"),
+        ("swapped", "does not match the private key"),
+        ("empty", "contains no PEM certificate"),
+        ("absent", unreadable.as_str()),
     ] {
         let files = client_files(dir, file);
         let refused = Command::new(binary("kvd"))
@@ -283,7 +283,7 @@ fn only_a_node_is_taken_for_a_node() {
     });
     let detail = proto::error::detail(&refused).unwrap();
     assert_eq!(detail.code(), ErrorCode::Stranger);
-    assert!(detail.why.contains("no node's certificate"), "{detail:?}");
+    assert!(detail.why.contains("did not present a node certificate"), "{detail:?}");
 
     // The client CA cannot issue node certificates, whatever names they contain.
     let clients = Ca::new("CA of clients");
@@ -314,11 +314,11 @@ fn only_a_node_is_taken_for_a_node() {
     foreign.start();
     let mut clear = Node::new(dir.path(), "clear");
     clear.start();
-    for (node, why) in [(&foreign, "no CA trusted here has signed"), (&clear, "speaks no TLS")] {
+    for (node, why) in [(&foreign, "not signed by a trusted CA"), (&clear, "does not use TLS")] {
         let add = format!("x={}", node.address);
         fails(cluster.kvctl(&["nodes", "add", &add, "--yes"]), 6, &[&node.address, why]);
     }
-    wait_for_log(&foreign, "refuses this side's certificate");
+    wait_for_log(&foreign, "rejected our certificate");
 }
 
 /// Writes the CA bundle. Nodes and clients use it from their next reload.
@@ -375,7 +375,7 @@ fn certificates_are_replaced_under_load_and_no_request_fails() {
     cluster.nodes.iter().for_each(|node| node.signal(Signal::HUP));
     cluster.nodes.iter().for_each(|node| {
         eventually("the certificates to be reloaded", || {
-            (node.log().matches("read again: certificate of").count() == 3).then_some(())
+            (node.log().matches("reloaded certificate for").count() == 3).then_some(())
         });
     });
     pass(600);
@@ -405,7 +405,7 @@ fn connections_in_the_clear_are_made_anew_too_and_no_request_fails() {
     for via in 0..3 {
         cluster.wait_until_up(via, &["n1", "n2", "n3"]);
     }
-    let broken = |node: &Node| node.log().matches("the link to").count();
+    let broken = |node: &Node| node.log().matches("lost peer connection to").count();
     let before: Vec<usize> = cluster.nodes.iter().map(broken).collect();
     let load = Load::start(&cluster.nodes, Options { per_second: Some(200), ..Options::default() });
     eventually("the load to make progress", || (load.begun() > 1200).then_some(()));
@@ -441,9 +441,9 @@ fn what_each_client_may_do_stands_in_a_file_and_what_admins_do_in_another() {
     fails(
         by("orders", &["put", "k", "w"]),
         10,
-        &["orders has no right to write in keyspace default"],
+        &["orders does not have write permission in keyspace default"],
     );
-    fails(by("orders", &["delete", "k"]), 10, &["no right to write"]);
+    fails(by("orders", &["delete", "k"]), 10, &["does not have write permission"]);
     ok(by("orders", &["put", "-k", "orders", "o", "1"]));
     assert_eq!(ok(by("orders", &["get", "-k", "orders", "o"])), b"1");
     ok(by("orders", &["status"]));
@@ -455,10 +455,10 @@ fn what_each_client_may_do_stands_in_a_file_and_what_admins_do_in_another() {
         &["hints", "pause"],
         &["certs", "reload"],
     ] {
-        fails(by("orders", args), 10, &["error[NOT_PERMITTED]", "orders is no admin"]);
+        fails(by("orders", args), 10, &["error[NOT_PERMITTED]", "orders does not have admin permission"]);
     }
     fails(by("nobody", &["get", "k"]), 10, &["NOT_PERMITTED"]);
-    fails(by("nobody", &["status"]), 10, &["nobody is not in the access file"]);
+    fails(by("nobody", &["status"]), 10, &["nobody is not listed in this node's access file"]);
     let unknown = ClientFiles { ca: cluster.files.ca.clone(), ..Default::default() };
     let nameless = cluster.kvctl(&["get", "k"]).secured_by(&unknown);
     fails(nameless, 10, &["CERTIFICATE_WANTED", "--tls-cert"]);
@@ -470,7 +470,7 @@ fn what_each_client_may_do_stands_in_a_file_and_what_admins_do_in_another() {
     fs::write(&access, "orders = { default = \"write\" }").unwrap();
     let refused = run(by("admin", &["certs", "reload"]));
     assert_eq!(refused.status.code(), Some(8));
-    assert!(text(&refused.stdout).contains("nobody an admin"), "{}", text(&refused.stdout));
+    assert!(text(&refused.stdout).contains("defines no admin"), "{}", text(&refused.stdout));
     ok(by("admin", &["scrub", "start", "--node", "n1"]));
 
     let audit = |line: &str| -> serde_json::Value { serde_json::from_str(line).unwrap() };
@@ -548,7 +548,7 @@ fn a_connection_does_not_outlive_the_trust_in_its_certificate() {
     eventually("the old connection to be closed", || get().is_err().then_some(()));
     let why = get().unwrap_err();
     assert!(
-        format!("{why:?}").contains("refuses this side's certificate"),
+        format!("{why:?}").contains("rejected our certificate"),
         "reconnecting must fail: {why:?}"
     );
 }

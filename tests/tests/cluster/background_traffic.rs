@@ -139,5 +139,5 @@ fn requests_go_on_at_their_speed_while_bulk_to_the_same_node_is_stuck() {
     let [one, three] = ["n1", "n3"].map(|on| cluster.copy(0, on, b"large0"));
     assert!(three.present && one.digest == three.digest);
     let log = cluster.nodes[0].log();
-    assert!(!log[told..].contains("the link to n3 broke"), "the request connection must stay intact: {log}");
+    assert!(!log[told..].contains("lost peer connection to n3"), "the request connection must stay intact: {log}");
 }

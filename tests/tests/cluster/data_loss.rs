@@ -53,7 +53,7 @@ fn no_get_forgets(cluster: &mut Cluster) {
         assert_ne!(dump.status.code(), Some(0), "an incomplete dump must fail");
     }
     let status = text(&ok(cluster.kvctl_via(1, &["status"])));
-    assert!(status.contains("n2 lost data and has no vote until it is level"), "{status}");
+    assert!(status.contains("n2 lost data and is excluded from read quorums until it is in sync"), "{status}");
     // n2 still coordinates puts if no other node can.
     ok(cluster.kvctl_via(1, &["nodes", "drain", "n3", "--yes"]));
     ok(cluster.kvctl_via(1, &["put", "-k", "strict", "besides", "v", "--blind"]));
@@ -75,7 +75,7 @@ fn no_get_forgets(cluster: &mut Cluster) {
         assert_eq!(text(&shown), "new", "k{i}");
     }
     let log = cluster.nodes[1].log();
-    assert!(log.contains("gets count this node again"), "{log}");
+    assert!(log.contains("this node counts toward read quorums again"), "{log}");
 }
 
 #[test]
@@ -134,7 +134,7 @@ fn a_node_put_back_from_a_copy_made_while_it_ran_has_no_vote_until_it_is_level()
     copy_all(backup.path(), &data);
     no_get_forgets(&mut cluster);
     let log = cluster.nodes[1].log();
-    assert!(log.contains("this node lost writes that were on its disk: n3 was told"), "{log}");
+    assert!(log.contains("this node lost writes that were on its disk: n3 has seen a later WAL position"), "{log}");
 }
 
 #[test]

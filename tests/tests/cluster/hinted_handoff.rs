@@ -124,12 +124,14 @@ fn with_two_homes_down_fallbacks_count_and_serve_and_hand_over() {
         cluster.nodes[dead].kill();
     }
     [0, 3, 4].into_iter().for_each(|via| wait_until_down(&cluster, via, 2));
-    // W = 2 is met by one primary replica and one fallback.
+    // W = 2 is met by the remaining primary and a fallback, or by both fallbacks if they respond
+    // before the primary has synced the write.
     let put = ok(cluster.kvctl_via(3, &["put", &key, "after", "-o", "json"]));
     let put: serde_json::Value = serde_json::from_slice(&put).unwrap();
-    let hinted = &put["quorum"]["hinted"];
-    assert!(hinted.as_array().is_some_and(|hinted| !hinted.is_empty()), "{put}");
-    assert_eq!(put["quorum"]["replied"], serde_json::json!(["n1"]), "{put}");
+    let [replied, hinted] = ["replied", "hinted"].map(|it| put["quorum"][it].as_array().unwrap());
+    assert!(replied.iter().all(|node| node == "n1"), "{put}");
+    assert!(!hinted.is_empty() && hinted.iter().all(|node| node == "n4" || node == "n5"), "{put}");
+    assert!(replied.len() + hinted.len() >= 2, "{put}");
     for via in [0, 3, 4] {
         assert_eq!(ok(cluster.kvctl_via(via, &["get", &key])), b"after");
     }
@@ -193,7 +195,7 @@ fn a_write_that_was_begun_reaches_every_replica_though_its_time_was_over() {
             )
         });
         for unmet in long.iter().filter_map(|done| done.as_ref().err()) {
-            assert!(!unmet.message().contains("gave no answer in"), "the put must not reach its deadline: {unmet}");
+            assert!(!unmet.message().contains("did not respond within"), "the put must not reach its deadline: {unmet}");
         }
         cluster.nodes[2].kill(); // discards the writes queued for it
         cluster.nodes[2].start();

@@ -87,7 +87,7 @@ fn a_directory_put_back_from_an_older_copy_erases_nothing() {
     // the second peer may see only that one.
     let says = |node: usize, what: &str| cluster.nodes[node].log().contains(what);
     eventually("a peer to log n2's rollback", || {
-        [0, 2].into_iter().any(|peer| says(peer, "n2 runs on an older copy")).then_some(())
+        [0, 2].into_iter().any(|peer| says(peer, "n2 is running on an older copy")).then_some(())
     });
     eventually("n2 to log its own rollback", || {
         says(1, "this data directory is an older copy").then_some(())

@@ -192,7 +192,7 @@ fn a_balanced_cluster_plans_no_move_and_what_was_done_is_undone() {
         let steered = run(cluster.kvctl(steer));
         exits(&steered, 0);
         let said = text(&steered.stderr);
-        assert!(said.contains("is done: nothing was changed"), "{said}");
+        assert!(said.contains("has already finished; nothing was changed"), "{said}");
     }
 
     let file = cluster.dir().join("undo.json").display().to_string();

@@ -315,7 +315,7 @@ fn plans_applied_on_both_sides_of_a_cut_both_take_effect() {
         let theirs = plan(cluster, &there, vec![reweight("n5", 2), tune("strict", 3, 3, 1)]);
         try_apply(cluster, &here, &ours, &[]).unwrap();
         let refused = try_apply(cluster, &there, &theirs, &[]).unwrap_err();
-        assert!(refused.message().contains("2 of 5 nodes are up"), "{refused}");
+        assert!(refused.message().contains("only 2 of 5 nodes are reachable"), "{refused}");
         try_apply(cluster, &there, &theirs, &["minority"]).unwrap();
         scenario.pass(200);
         net.heal();

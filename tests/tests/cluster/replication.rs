@@ -589,7 +589,7 @@ fn many_large_values_read_at_once_break_no_link() {
                 // On a busy machine a peer may respond late, or too many responses may be queued.
                 let is_busy = |status: &Status| {
                     status.code() == Code::ResourceExhausted
-                        || status.message().contains("silent for")
+                        || status.message().contains("did not respond for")
                 };
                 let answered = async move {
                     loop {
@@ -611,7 +611,10 @@ fn many_large_values_read_at_once_break_no_link() {
     });
     // A busy peer may miss heartbeats, but no connection may fail for any other reason.
     let log = cluster.nodes[0].log();
-    let is_broken = |line: &&str| line.contains(" broke") && !line.contains("silent for");
+    let is_broken = |line: &&str| {
+        (line.contains("lost peer connection to") || line.contains("lost bulk connection to"))
+            && !line.contains("did not respond for")
+    };
     let broken: Vec<&str> = log.lines().filter(is_broken).collect();
     assert!(broken.is_empty(), "{broken:#?}");
 }

@@ -111,7 +111,7 @@ fn a_node_that_was_away_never_brings_a_deleted_key_back() {
         ok(cluster.kvctl(&["delete", key]));
     }
     let away = two_walks_of_two(&cluster);
-    assert!(away.iter().all(|error| error.contains("waits for n3")), "{away:?}");
+    assert!(away.iter().all(|error| error.contains("waiting for n3")), "{away:?}");
 
     // n3 returns with the old values. Its hints are dropped, so only anti-entropy can deliver the
     // deletes.
@@ -124,7 +124,7 @@ fn a_node_that_was_away_never_brings_a_deleted_key_back() {
     }
     let status = two_walks(&cluster);
     let stays = status.iter().map(|node| node["stays"].to_string()).collect::<String>();
-    assert!(stays.contains("n3 does not hold the same"), "{stays}");
+    assert!(stays.contains("n3 does not hold the same tombstone"), "{stays}");
     assert_eq!(status.iter().map(|node| number(node, "reaped")).sum::<u64>(), 0);
 
     ok(cluster.kvctl(&["repair", "start"]));
@@ -180,7 +180,7 @@ fn a_hint_older_than_the_delete_keeps_the_tombstone() {
     });
     let status = two_walks(&cluster);
     let stays = status.iter().map(|node| node["stays"].to_string()).collect::<String>();
-    assert!(stays.contains("keeps hints for it"), "{stays}");
+    assert!(stays.contains("has pending hints for these keys"), "{stays}");
     assert_eq!(status.iter().map(|node| number(node, "reaped")).sum::<u64>(), 0);
 
     ok(cluster.kvctl(&["hints", "resume"]));

@@ -13,7 +13,7 @@ use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use tests::http::ask;
 use tests::load::{Load, Options, Summary};
-use tests::process::{Cluster, Kvctl, Node, binary, ok, run, text};
+use tests::process::{Cluster, Kvctl, Node, binary, ok, reports_listening, run, text};
 use tests::requirements::{Requirement, Unmet, old_release};
 use tests::topology::{exits, json};
 use tests::{check, eventually};
@@ -103,8 +103,15 @@ fn spawn(kvd: &Path, node: &Node) -> Child {
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn().unwrap()
 }
 
+/// Returns whether `log` reports that the data directory's format is unsupported. The wording
+/// depends on the release.
+fn rejects_format(log: &str, format: u32) -> bool {
+    log.contains(&format!("has format version {format}"))
+        || log.contains(&format!("has format {format}"))
+}
+
 fn wait_until_it_listens(node: &Node) {
-    let listens = || node.log().contains(" listens ") && TcpStream::connect(&node.address).is_ok();
+    let listens = || reports_listening(&node.log()) && TcpStream::connect(&node.address).is_ok();
     eventually("the node to listen", || listens().then_some(()));
 }
 
@@ -289,11 +296,12 @@ fn upgrade_with_rollbacks(older: Build<'_>) {
     assert!(cluster.nodes[2].stop().success());
     older.install(&mut cluster.nodes[2]);
     assert!(!cluster.nodes[2].try_start());
-    let reason = match older {
-        Build::Released(_) => "has format 6",
-        Build::Current | Build::Held(_) => "an active level cannot be lowered",
+    let log = cluster.nodes[2].log();
+    let has_reason = match older {
+        Build::Released(_) => rejects_format(&log, 6),
+        Build::Current | Build::Held(_) => log.contains("an active level cannot be lowered"),
     };
-    assert!(cluster.nodes[2].log().contains(reason), "{}", cluster.nodes[2].log());
+    assert!(has_reason, "{log}");
     cluster.nodes[..2].iter_mut().for_each(Node::kill);
     Build::Current.install(&mut cluster.nodes[2]);
     cluster.nodes[2].start();
@@ -333,7 +341,7 @@ fn a_release_is_supported_until_the_next_level_is_active() {
     let n1 = &mut cluster.nodes[0];
     assert!(n1.stop().success());
     Build::Released(&old).install(n1);
-    assert!(!n1.try_start() && n1.log().contains("has format 4"), "{}", n1.log());
+    assert!(!n1.try_start() && rejects_format(&n1.log(), 4), "{}", n1.log());
     fs::rename(&n1.data_dir, newer).unwrap();
     n1.start();
     let n1 = format!("n1={}", n1.address);

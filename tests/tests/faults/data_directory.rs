@@ -184,7 +184,7 @@ fn a_log_damaged_while_the_node_was_dead_is_reported_and_its_keys_come_back() {
     cluster.nodes[2].env.clear();
     cluster.nodes[2].start();
     eventually("n3 to report the corruption", || {
-        cluster.nodes[2].log().contains("the log is damaged").then_some(())
+        cluster.nodes[2].log().contains("WAL corruption detected").then_some(())
     });
     cluster.wait_until_up(2, &["n1", "n2", "n3"]);
     for i in 0..10 {
@@ -206,7 +206,7 @@ fn an_emptied_or_swapped_database_file_is_refused_and_the_others_serve() {
     let shard = store.join("shard-1.redb");
     let healthy = std::fs::read(&shard).unwrap();
     let other = std::fs::read(cluster.nodes[0].data_dir.join("store/shard-1.redb")).unwrap();
-    for (content, why) in [(Vec::new(), "has lost store/shard-1.redb"), (other, "mixes two nodes")]
+    for (content, why) in [(Vec::new(), "store/shard-1.redb is missing"), (other, "contains files from two nodes")]
     {
         std::fs::write(&shard, content).unwrap();
         let kvd = std::process::Command::new(tests::process::binary("kvd"))
@@ -252,14 +252,14 @@ fn a_full_disk_refuses_puts_and_everything_else_goes_on() {
     // The other nodes stop sending puts to n2, and do not count it toward the write quorum.
     eventually("n1 to learn that n2's disk is full", || {
         let all = run(cluster.kvctl_via(0, &["put", "all", "v", "--blind", "--w", "3"]));
-        text(&all.stderr).contains("its disk is full").then_some(())
+        text(&all.stderr).contains("has a full disk").then_some(())
     });
     ok(cluster.kvctl_via(0, &["put", "two", "v"]));
     assert!(!cluster.copy(0, "n2", b"two").present);
 
     // The status also shows it: with one more node stopped, no put could reach W.
     let status = text(&ok(cluster.kvctl_via(0, &["status"])));
-    assert!(status.contains("DEGRADED  n2 takes no puts, its disk is full"), "{status}");
+    assert!(status.contains("DEGRADED  n2 rejects puts because its disk is full"), "{status}");
     assert!(status.contains("up, disk full"), "{status}");
     let shown = text(&ok(cluster.kvctl_via(0, &["nodes", "show", "n1", "-o", "tsv"])));
     let shown = shown.lines().find_map(|line| line.strip_prefix("disk\t")?.split_once('%'));
@@ -310,7 +310,7 @@ fn full_disks_reject_linearizable_puts_but_locks_can_be_released() {
     fill(&mut cluster, 1);
     eventually("n1 to learn that it is the only replica with space", || {
         let put = run(kvctl(&cluster, 0, &["put", "probe", "v"]));
-        (text(&put.stderr).matches("its disk is full").count() >= 2).then_some(())
+        (text(&put.stderr).matches("has a full disk").count() >= 2).then_some(())
     });
     for via in 0..3 {
         for write in [&["put", "new", "v"][..], &["incr", "new"]] {

@@ -210,11 +210,11 @@ fn a_node_that_only_one_other_cannot_reach_stays_up_and_writes_go_on() {
             let (me, shown) = (&cluster.nodes[via].name, shown(&cluster, via, about));
             assert_eq!(shown["state"], "up");
             let why = shown["why"].as_str().unwrap();
-            assert!(why.starts_with(&format!("{me} has no link to it: ")), "{why}");
+            assert!(why.starts_with(&format!("{me} has no connection to it: ")), "{why}");
             assert!(shown["views"]["unlinked"].as_array().unwrap().contains(&json!(me)));
         }
         let status = text(&ok(cluster.kvctl_via(2, &["status"])));
-        assert!(status.contains("not everybody reaches n2: up n1 (no link) n3"), "{status}");
+        assert!(status.contains("some nodes cannot reach n2: up n1 (no link) n3"), "{status}");
         net.heal();
         let linked = json!({
             "up": ["n1", "n3"], "suspect": [], "down": [], "unknown": [], "unlinked": [],

@@ -96,7 +96,7 @@ fn puts_are_refused_before_the_disk_is_full_and_taken_again_once_there_is_room()
     });
     let error = text(&refused.stderr);
     assert_eq!(refused.status.code(), Some(5), "{error}");
-    assert!(error.contains("DISK_FULL") && error.contains("nothing was stored"), "{error}");
+    assert!(error.contains("DISK_FULL") && error.contains("no data was written"), "{error}");
     let client = cluster.client(0);
     let put = PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
     let status = cluster.block_on(async { client.kv().put(put).await }).unwrap_err();

@@ -53,7 +53,7 @@ fn with_two_of_three_killed_sloppy_goes_on_and_strict_refuses_in_words() {
         let put = run(cluster.kvctl_via(0, &put));
         let said = text(&put.stderr);
         assert_eq!(put.status.code(), Some(5), "{said}");
-        said.contains("nothing was stored and nothing was sent").then_some(())
+        said.contains("no data was written or sent to any replica").then_some(())
     });
     for i in 0..20 {
         let key = format!("alone{i}");

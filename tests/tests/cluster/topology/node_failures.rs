@@ -131,7 +131,7 @@ fn what_one_node_alone_acknowledged_is_found_after_a_join_and_named_in_a_plan() 
     let of_both = lossy.losses.iter().find(|loss| loss.keyspace == "both").unwrap();
     assert_eq!((of_both.partitions, of_both.thin), (0, 256), "{:?}", lossy.warnings);
     let said = lossy.warnings.join("; ");
-    assert!(said.contains("n1") && said.contains("what only n2 has is lost"), "{said}");
+    assert!(said.contains("n1") && said.contains("writes stored only on n2 will be lost"), "{said}");
     cluster.nodes[1].start();
     cluster.wait_until_up(0, &["n1", "n2"]);
 
