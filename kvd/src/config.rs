@@ -699,7 +699,7 @@ mod tests {
         for (text, expected) in [
             ("\nlisten = \"here\"\n", &["kvd.toml", "line 2", "listen", "is not IP:PORT"][..]),
             ("listne = 1\n", &["line 1", "listne", "listen"]),
-            ("cache_mib = 0\n", &["cache_mib must be between 1 and 1048576", "cache_mib is 1 to 1048576"]),
+            ("cache_mib = 0\n", &["line 1", "cache_mib must be between 1 and 1048576"]),
             ("scrub_every = \"soon\"\n", &["line 1", "\"soon\" is not a valid duration"]),
             ("scrub_mib_per_second = 0\n", &["line 1", "scrub_mib_per_second must be between 1 and 65536"]),
         ] {

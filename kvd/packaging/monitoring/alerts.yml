@@ -55,7 +55,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} has a replication lag of {{ $value | humanizeDuration }}"
-          description: "kvctl lag"
+          description: "Run kvctl status and kvctl hints list to find the cause."
       - alert: KvdLostData
         expr: kvd_has_vote == 0
         for: 30m
