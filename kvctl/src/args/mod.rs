@@ -268,10 +268,21 @@ mod tests {
         Cli::command().debug_assert();
     }
 
+    const MANUAL: &str = concat!(
+        include_str!("../../../docs/reference/kvctl.md"),
+        include_str!("../../../docs/reference/kvctl/keys.md"),
+        include_str!("../../../docs/reference/kvctl/sets.md"),
+        include_str!("../../../docs/reference/kvctl/siblings.md"),
+        include_str!("../../../docs/reference/kvctl/bulk.md"),
+        include_str!("../../../docs/reference/kvctl/monitoring.md"),
+        include_str!("../../../docs/reference/kvctl/topology.md"),
+        include_str!("../../../docs/reference/kvctl/maintenance.md"),
+        include_str!("../../../docs/reference/kvctl/other.md"),
+    );
+
     #[test]
     fn the_manual_has_every_command_and_flag() {
         fn look(command: &clap::Command, group: &str, missing: &mut Vec<String>) {
-            const MANUAL: &str = include_str!("../../../docs/kvctl.md");
             for flag in command.get_arguments().filter_map(|arg| arg.get_long()) {
                 if !["help", "version"].contains(&flag) && !MANUAL.contains(&format!("--{flag}")) {
                     missing.push(format!("--{flag}"));
@@ -291,7 +302,7 @@ mod tests {
         }
         let mut missing = Vec::new();
         look(&Cli::command(), "", &mut missing);
-        assert!(missing.is_empty(), "docs/kvctl.md does not mention {missing:?}");
+        assert!(missing.is_empty(), "the kvctl reference in docs/reference does not mention {missing:?}");
     }
 
     #[test]
